@@ -151,6 +151,21 @@ impl Options {
             .extend(arguments.iter().map(|&argument| argument.to_owned()));
         self
     }
+
+    /// Returns a command that runs a program with these options' limits.
+    fn command(&self, program: &Path) -> Command {
+        let files = (self.open_files_max).map(|count| format!("ulimit -n {count}"));
+        let group = self.memory_group.as_ref();
+        let group = group.map(|members| format!("echo $$ > {}", members.display()));
+        let limits: Vec<String> = files.into_iter().chain(group).collect();
+        if limits.is_empty() {
+            return Command::new(program);
+        }
+        let mut shell = Command::new("sh");
+        let limited = format!("set -e; {}; exec \"$0\" \"$@\"", limits.join("; "));
+        shell.args(["-c", &limited]).arg(program);
+        shell
+    }
 }
 
 /// A node in a child process, running or not.
@@ -263,21 +278,7 @@ impl Server {
             .create(true)
             .append(true)
             .open(self.log_path())?;
-        let files = self
-            .options
-            .open_files_max
-            .map(|count| format!("ulimit -n {count}"));
-        let group = self.options.memory_group.as_ref();
-        let group = group.map(|members| format!("echo $$ > {}", members.display()));
-        let limits: Vec<String> = files.into_iter().chain(group).collect();
-        let mut command = if limits.is_empty() {
-            Command::new(&program)
-        } else {
-            let mut shell = Command::new("sh");
-            let limited = format!("set -e; {}; exec \"$0\" \"$@\"", limits.join("; "));
-            shell.args(["-c", &limited]).arg(&program);
-            shell
-        };
+        let mut command = self.options.command(&program);
         self.add_arguments(&mut command);
         command.envs(self.options.environment.iter().cloned());
         command

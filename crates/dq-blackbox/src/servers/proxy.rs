@@ -1,7 +1,7 @@
 //! Runs `dq-server proxy` as a [`Server`], so that whatever tests a node through its address can test a proxy too.
 
 use std::fs::File;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::time::Instant;
 use std::{io, thread};
 
@@ -11,7 +11,7 @@ use super::{Kind, Options, POLL, Server, free_address};
 
 impl Server {
     /// Starts a proxy for these servers, and waits until it listens, with or without a leader. Of the options,
-    /// it takes the address, the open file limit and the certificate. It cannot be started again.
+    /// it takes the address, the limits on files and memory, and the certificate. It cannot be started again.
     ///
     /// # Errors
     /// As [`Server::start`].
@@ -22,12 +22,7 @@ impl Server {
         let servers = Vec::from_iter(servers.into_iter().map(Server::address)).join(",");
         let address = options.address.clone().map_or_else(free_address, Ok)?;
         let program = Kind::Dq.program().ok_or(io::ErrorKind::NotFound)?;
-        let limit = options
-            .open_files_max
-            .map(|count| format!("ulimit -n {count}; "));
-        let script = format!("set -e; {}exec \"$0\" \"$@\"", limit.unwrap_or_default());
-        let mut command = Command::new("sh");
-        command.args(["-c", &script]).arg(program);
+        let mut command = options.command(&program);
         command.args(["proxy", "--listen", &address, "--server", &servers]);
         // The certificate is for the nodes. The proxy itself listens without TLS.
         command.args(
