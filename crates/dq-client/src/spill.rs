@@ -40,6 +40,8 @@ pub struct Spill {
     /// What the name of the file begins with, as `lsof` shows it.
     name: &'static str,
     home: Option<Home>,
+    /// How many bytes have to stay free on other disks than the home's.
+    free_min: u64,
     open: Option<Open>,
     /// For each directory that has been given up, in order, why.
     failures: Vec<String>,
@@ -60,8 +62,17 @@ impl Spill {
         Spill {
             name,
             home,
+            free_min: 0,
             open: None,
             failures: Vec::new(),
+        }
+    }
+
+    /// Creates a spill without a home, which leaves `free_min` bytes free on every disk.
+    pub fn with_reserve(name: &'static str, free_min: u64) -> Spill {
+        Spill {
+            free_min,
+            ..Spill::new(name, None)
         }
     }
 
@@ -76,7 +87,7 @@ impl Spill {
                 None => {
                     let next = directories(self.home.as_ref()).nth(self.failures.len());
                     let next = next.ok_or_else(|| io::Error::other(self.failures.join("; ")))?;
-                    let open = Open::create(&next, self.name, self.home.as_ref());
+                    let open = Open::create(&next, self);
                     (open.map_err(|error| failed_in(&next, &error)))
                         .and_then(|open| self.open.insert(open).append(data))
                 }
@@ -112,14 +123,15 @@ impl Spill {
 }
 
 impl Open {
-    fn create(directory: &Path, name: &str, home: Option<&Home>) -> io::Result<Open> {
-        let file = create(directory, name)?;
+    fn create(directory: &Path, spill: &Spill) -> io::Result<Open> {
+        let file = create(directory, spill.name)?;
         let device = file.file().metadata()?.dev();
         let is_shared = |home: &&Home| home.directory.metadata().is_ok_and(|it| it.dev() == device);
+        let home = spill.home.as_ref().filter(is_shared);
         Ok(Open {
             file,
             size: 0,
-            free_min: home.filter(is_shared).map_or(0, |home| home.free_min),
+            free_min: home.map_or(spill.free_min, |home| home.free_min),
             granted: 0,
         })
     }
@@ -265,6 +277,13 @@ mod tests {
             Ok(block) => assert_ne!(device(block.file.file()), device(first.file.file())),
             Err(error) => assert!(error.to_string().contains("have to stay free")),
         }
+    }
+
+    #[test]
+    fn reserve_holds_on_every_disk() {
+        Spill::with_reserve("dq-test", 1).append(b"a").unwrap();
+        let refused = Spill::with_reserve("dq-test", u64::MAX).append(b"a");
+        assert!(refused.is_err_and(|error| error.to_string().contains("have to stay free")));
     }
 
     #[test]

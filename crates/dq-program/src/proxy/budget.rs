@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
-/// The size of each budget, in bytes: the default of a node's `--client-memory-mib`.
+/// The usual size of a budget, in bytes: the default of a node's `--client-memory-mib`.
 pub(super) const BYTES_MAX: usize = 256 << 20;
 
 /// What each connection may hold without being charged, so that a greedy client cannot lock out ordinary ones.
@@ -13,6 +13,9 @@ pub(super) static REQUESTS: Budget = Budget(AtomicUsize::new(0));
 
 /// The SQL of prepared statements, which is kept to prepare them again.
 pub(super) static STATEMENTS: Budget = Budget(AtomicUsize::new(0));
+
+/// Rows that are [held back](super::held) in memory. Their limits depend on the machine.
+pub(super) static ROWS: Budget = Budget(AtomicUsize::new(0));
 
 /// The bytes that have been charged.
 pub(super) struct Budget(AtomicUsize);
@@ -35,8 +38,13 @@ impl Budget {
 impl Share {
     /// Changes how many bytes the share covers. Returns false, and changes nothing, if the budget has too few left.
     pub(super) fn resize(&mut self, bytes: usize) -> bool {
+        self.resize_within(bytes, BYTES_MAX)
+    }
+
+    /// Like [`Share::resize`], for a budget of `most` bytes.
+    pub(super) fn resize_within(&mut self, bytes: usize, most: usize) -> bool {
         let (old, new) = (self.charged, bytes.saturating_sub(FREE_BYTES));
-        let change = |used: usize| Some(used - old + new).filter(|used| *used <= BYTES_MAX);
+        let change = |used: usize| Some(used - old + new).filter(|used| new < old || *used <= most);
         let fits = old == new || self.budget.0.fetch_update(Relaxed, Relaxed, change).is_ok();
         if fits {
             self.charged = new;

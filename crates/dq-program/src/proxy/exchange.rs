@@ -30,7 +30,7 @@ pub(super) struct Call<'a, 'c> {
     proxy: &'a Proxy,
     route: &'a Route,
     pub(super) client: &'a mut Client<'c>,
-    began: Instant,
+    pub(super) began: Instant,
 }
 
 /// Why an attempt has no response.
@@ -39,6 +39,8 @@ pub(super) enum Broken {
     Leader(Error),
     /// Another attempt would not help.
     Call(Failure),
+    /// The same, but the proxy has dropped part of the response, so the session on the leader has to end.
+    Response(Failure),
 }
 
 impl<'a, 'c> Call<'a, 'c> {
@@ -160,9 +162,9 @@ impl<'a, 'c> Call<'a, 'c> {
         loop {
             let taken = relay.take(&mut self.client.output);
             if relay.is_holding_back() {
-                held.take(self.client);
+                held.take(self.client)?;
             } else {
-                held.release(self.client).map_err(Failure::from)?;
+                held.release(self.client)?;
             }
             let waited = match taken {
                 Ok(Some(last)) => return Ok(last),

@@ -247,7 +247,7 @@ fn list_databases(call: &mut Call<'_, '_>) -> Result<(), Failure> {
             Err(Failure::new(PARSE, "the leader cannot list databases"))
         }
         Err(Broken::Leader(error)) => Err(Failure::not_run(error)),
-        Err(Broken::Call(failure)) => Err(failure),
+        Err(Broken::Call(failure) | Broken::Response(failure)) => Err(failure),
     }
 }
 

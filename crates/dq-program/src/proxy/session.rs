@@ -9,6 +9,7 @@
 //! | A transaction that has the lock or a snapshot | Lost. [`transaction`] has the rules. |
 //! | A request in flight | Answered from its receipt if it has committed. Otherwise it runs again, unless it has sent rows or its client has gone. |
 
+use std::ops::Range;
 use std::rc::Rc;
 use std::thread;
 use std::time::{Duration, Instant};
@@ -52,8 +53,10 @@ pub(super) struct Session {
     statements: Statements,
     settings: Settings,
     transaction: State,
-    /// How many requests the relay had sent when the client last had no reason to wait. Any more were the proxy's own.
+    /// How many requests the relay had sent after the client's last one. Any more were the proxy's own.
     forwarded: u64,
+    /// When the proxy was busy following up on the client's last request, and could not read the next one.
+    follow_up: Range<Instant>,
     /// The connection has to end, once go-dqlite has left its transaction.
     is_spent: bool,
 }
@@ -74,6 +77,7 @@ impl Session {
             vfs: vfs.to_owned(),
             driver: Driver::of(vfs),
             forwarded: relay.requests_sent(),
+            follow_up: Instant::now()..Instant::now(),
             relay: Some(relay),
             responded_at: Instant::now(),
             statements: Statements::new(),
@@ -129,13 +133,11 @@ impl Session {
         self.statements.release_unused();
         // SQLite applies most PRAGMAs while it prepares them.
         let sql = String::from_utf8_lossy(first?);
-        if pragma(&sql).is_some() {
-            self.in_passing(|session| {
-                if let Some(relay) = &mut session.relay {
-                    session.settings.observe_possible(relay.session(), &sql);
-                }
-            });
+        let began = Instant::now();
+        if let (Some(_), Some(relay)) = (pragma(&sql), &mut self.relay) {
+            self.settings.observe_possible(relay.session(), &sql);
         }
+        self.follow_up = began..Instant::now();
         Ok(())
     }
 
@@ -176,7 +178,7 @@ impl Session {
         if script.commits != Commits::Never && self.responded_at.elapsed() >= CHECK_AFTER {
             // The response also brings a recent log position, from which on the next leader knows all receipts.
             let id = CLIENT_EXACT_REFUSALS;
-            self.in_passing(|session| session.ask_if_connected(call, &Request::Client { id }))?;
+            self.ask_if_connected(call, &Request::Client { id })?;
         }
         let last = match self.retry(|session| session.attempt(call, request, &text, &script)) {
             Ok(last) => last,
@@ -190,7 +192,10 @@ impl Session {
         let failure = failure_code(&call.client.output[last..]);
         // What follows may ask the leader, and the client need not wait for that.
         call.client.flush()?;
-        self.in_passing(|session| session.follow_up(call, &text, &script, failure))
+        let began = Instant::now();
+        let followed_up = self.follow_up(call, &text, &script, failure);
+        self.follow_up = began..Instant::now();
+        followed_up
     }
 
     /// Finds out what a script has done to the session. `failure` is its code if it has failed.
@@ -218,17 +223,6 @@ impl Session {
         Ok(())
     }
 
-    /// Does work that may send requests of the proxy's own. Unless it is quick, the client's next write counts as having waited.
-    fn in_passing<T>(&mut self, work: impl FnOnce(&mut Session) -> T) -> T {
-        let sent = self.relay.as_mut().map_or(0, Relay::requests_sent);
-        let (has_waited, began) = (sent != self.forwarded, Instant::now());
-        let done = work(self);
-        if !has_waited && began.elapsed() < UNNOTICED {
-            self.note_forwarded();
-        }
-        done
-    }
-
     fn note_forwarded(&mut self) {
         self.forwarded = self.relay.as_mut().map_or(0, Relay::requests_sent);
     }
@@ -242,6 +236,10 @@ impl Session {
         loop {
             let error = match attempt(self) {
                 Err(Broken::Leader(error)) => error,
+                Err(Broken::Response(failure)) => {
+                    self.disconnect();
+                    return Err(failure.into());
+                }
                 done => return done.inspect(|_| self.responded_at = Instant::now()),
             };
             if error.outcome() != Outcome::NotDone {
@@ -311,7 +309,8 @@ impl Session {
             };
         }
         // As on a node, a half-close cancels no write that goes out at once, or that has more requests behind it.
-        let has_waited = relay.requests_sent() != self.forwarded;
+        let has_waited = relay.requests_sent() != self.forwarded
+            && waiting_time(call.began, &self.follow_up) >= UNNOTICED;
         is_late |= has_waited && script.commits != Commits::Never && !call.client.has_input();
         // A driver closes its connection when a call times out, and its program may have written something newer since.
         if is_late && call.client.has_stopped_sending() {
@@ -387,7 +386,7 @@ impl Session {
                 self.disconnect();
                 Ok(None)
             }
-            Err(Broken::Call(failure)) => Err(failure),
+            Err(Broken::Call(failure) | Broken::Response(failure)) => Err(failure),
         }
     }
 
@@ -428,8 +427,17 @@ impl Session {
 fn given_up(broken: Broken) -> Failure {
     match broken {
         Broken::Leader(error) => Failure::not_run(error),
-        Broken::Call(failure) => failure,
+        Broken::Call(failure) | Broken::Response(failure) => failure,
     }
+}
+
+/// Returns how long a request that was read at `read_at` may have waited. Unless the session was idle in between, it may have
+/// arrived during the follow-up on the previous one.
+fn waiting_time(read_at: Instant, follow_up: &Range<Instant>) -> Duration {
+    if read_at - follow_up.end >= CHECK_AFTER {
+        return read_at.elapsed();
+    }
+    read_at.elapsed() + (follow_up.end - follow_up.start)
 }
 
 /// Returns the response to a PREPARE of one statement without parameters.

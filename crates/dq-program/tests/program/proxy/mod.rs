@@ -1,6 +1,7 @@
 //! `dq-server proxy`, as a client of the standard protocol sees it.
 
 mod failover;
+mod large_rows;
 mod operating;
 mod state;
 mod transactions;

@@ -105,7 +105,7 @@ const DETOURS: [fn(&mut Wire); 3] = [
 ];
 
 /// Sends a write on a new session after a detour, and closes the sending side. Returns whether there is a response.
-fn is_answered_after_half_close(fixture: &Fixture, detour: fn(&mut Wire)) -> bool {
+fn is_answered_after_half_close(fixture: &Fixture, detour: impl Fn(&mut Wire)) -> bool {
     let mut wire = Wire::connect(&fixture.proxy).expect("connects");
     wire.send(&HANDSHAKE).expect("sent");
     wire.expect(&open(b"app"), DB);
@@ -138,6 +138,21 @@ fn half_close_cancels_no_write_while_the_leader_is_quick() {
         });
     }
     assert_eq!(fixture.count(), 3);
+}
+
+#[test]
+fn half_close_cancels_no_write_for_a_wait_that_was_over_before_it() {
+    let fixture = Fixture::start();
+    wait_for(TIMEOUT, "a response", || {
+        is_answered_after_half_close(&fixture, |wire| {
+            fixture.relay.is_slow.store(true, SeqCst);
+            wire.exec("PRAGMA foreign_keys = OFF");
+            std::thread::sleep(std::time::Duration::from_millis(200));
+            fixture.relay.is_slow.store(false, SeqCst);
+            std::thread::sleep(std::time::Duration::from_secs(2));
+        })
+    });
+    assert_eq!(fixture.count(), 1);
 }
 
 #[test]

@@ -1,13 +1,12 @@
 //! What each driver is told about a transaction that cannot go on.
 
 use dq_blackbox::assert_contains;
-use dq_blackbox::memory_group::MemoryGroup;
-use dq_blackbox::servers::{Options, Server};
+use dq_blackbox::servers::Server;
 use dq_blackbox::testutil::{Sql, TIMEOUT, pool, proxy, single, wait_for};
 use dq_blackbox::wire::{HANDSHAKE, Wire, encoded, exec, query};
 use dq_wire::Request;
 use dq_wire::header::VFS_PLAIN_NULL;
-use dq_wire::header::response_type::{DB, ROWS};
+use dq_wire::header::response_type::DB;
 
 use super::{Client, Fixture};
 
@@ -17,7 +16,7 @@ const LATER: &str = "INSERT INTO t (n) VALUES (2)";
 
 const MIB: usize = 1 << 20;
 
-const ENDLESS: &str = "WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM c)";
+pub(super) const ENDLESS: &str = "WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM c)";
 
 impl Fixture {
     /// Returns a Go client that has just been told of the loss of its transaction.
@@ -250,49 +249,6 @@ fn go_keeps_its_connection_if_rows_are_cut_short() {
 }
 
 #[test]
-#[ignore = "needs root"]
-fn small_proxy_holds_back_a_row_that_exceeds_its_memory() {
-    let Some(group) = MemoryGroup::new_or_skip(64 << 20) else {
-        return;
-    };
-    let mut node = single(&[]);
-    let options = Options {
-        memory_group: Some(group.members()),
-        ..Options::default()
-    };
-    let proxy = Server::start_proxy([&node], options).expect("starts");
-    let mut wire = opened(&proxy, b"volatile");
-    wire.exec("BEGIN");
-    let sql = format!("{ENDLESS} SELECT zeroblob(80000000) FROM c");
-    wire.send(&query(sql)).expect("sent");
-    assert_eq!(wire.response().expect("it lives").failure(), None);
-    node.kill().expect("killed");
-    let mut frames = std::iter::repeat_with(|| wire.response().expect("it is open"));
-    let failure = frames.find_map(|frame| frame.failure());
-    assert_eq!(failure.expect("the rows are endless").0, 517);
-}
-
-#[test]
-fn rows_that_were_held_back_equal_the_nodes() {
-    let fixture = Fixture::start();
-    let sizes = "VALUES (70000), (3), (3000000), (300000), (65000), (1000000)";
-    let sql = format!(
-        "WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM c LIMIT 500000)
-        SELECT substr((SELECT group_concat(n) FROM c), 1, column1) FROM ({sizes})"
-    );
-    let responses = [&fixture.node, &fixture.proxy].map(|server| {
-        let mut wire = opened(server, b"volatile");
-        wire.exec("BEGIN");
-        wire.send(&[query(&sql), exec("COMMIT")].concat())
-            .expect("sent");
-        let frames = std::iter::repeat_with(|| wire.response().expect("it is open"));
-        let rows = frames.take_while(|frame| frame.header.kind == ROWS);
-        Vec::from_iter(rows.flat_map(|frame| frame.to_bytes()))
-    });
-    assert!(responses[0].len() > 4_435_000 && responses[0] == responses[1]);
-}
-
-#[test]
 fn transaction_is_not_begun_again_after_the_proxy_has_given_up() {
     let fixture = Fixture::start();
     let give_up = |mut client: Client| {
@@ -381,7 +337,7 @@ fn request_that_a_proxy_has_no_memory_for_leaves_its_transaction_open() {
 }
 
 /// Opens the database with a VFS name. That of the Python packages is empty.
-fn opened(server: &Server, vfs: &[u8]) -> Wire {
+pub(super) fn opened(server: &Server, vfs: &[u8]) -> Wire {
     let mut wire = Wire::connect(server).expect("connects");
     wire.send(&HANDSHAKE).expect("sent");
     let (name, flags) = (&b"app"[..], 0);
