@@ -38,12 +38,16 @@ impl Budget {
 impl Share {
     /// Changes how many bytes the share covers. Returns false, and changes nothing, if the budget has too few left.
     pub(super) fn resize(&mut self, bytes: usize) -> bool {
-        self.resize_within(bytes, BYTES_MAX)
+        self.charge(bytes.saturating_sub(FREE_BYTES), BYTES_MAX)
     }
 
-    /// Like [`Share::resize`], for a budget of `most` bytes.
-    pub(super) fn resize_within(&mut self, bytes: usize, most: usize) -> bool {
-        let (old, new) = (self.charged, bytes.saturating_sub(FREE_BYTES));
+    /// Adds bytes, all of which are charged. Returns false, and changes nothing, if the budget would exceed `most`.
+    pub(super) fn grow(&mut self, bytes: usize, most: usize) -> bool {
+        self.charge(self.charged + bytes, most)
+    }
+
+    fn charge(&mut self, new: usize, most: usize) -> bool {
+        let old = self.charged;
         let change = |used: usize| Some(used - old + new).filter(|used| new < old || *used <= most);
         let fits = old == new || self.budget.0.fetch_update(Relaxed, Relaxed, change).is_ok();
         if fits {

@@ -18,7 +18,7 @@ use dq_wire::header::response_type::ROWS;
 
 use super::transactions::{ENDLESS, opened};
 
-/// A proxy with 64 MiB of memory, of which rows take 8 MiB before they go to files.
+/// A proxy with 64 MiB of memory, of which rows take 2 MiB before they go to files.
 struct SmallProxy {
     server: Server,
     _group: MemoryGroup,
