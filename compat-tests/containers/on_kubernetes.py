@@ -158,7 +158,10 @@ def upgrade(box: Sandbox) -> None:
     """Today's manifest over that of 0.9.0. Before and after, all pods get new addresses at once."""
 
     def replace_all_pods(release: str) -> None:
-        box.run("kubectl delete pods -l app.kubernetes.io/name=dq")
+        old = box.uids()
+        # kubectl's own wait goes by name, and never ends if a pod is replaced just as it begins to watch that pod.
+        box.run("kubectl delete pods -l app.kubernetes.io/name=dq --wait=false")
+        wait_for("the old pods are gone", lambda: old.isdisjoint(box.uids()))
         load.check(f"new addresses for all pods of {release}", may_fail=True)
         box.run("kubectl rollout status statefulset/dq")
         assert {pod: member.id for pod, member in box.members().items()} == ids

@@ -37,6 +37,9 @@ class Sandbox:
         found = json.loads(self.run(f"kubectl get pods -l app.kubernetes.io/name={name} -o json"))
         return {pod["metadata"]["name"]: pod for pod in found["items"]}
 
+    def uids(self) -> set[str]:
+        return {pod["metadata"]["uid"] for pod in self.pods().values()}
+
     def incarnations(self, name: str = "dq") -> dict[str, tuple[str, int]]:
         """Returns something for each pod that changes if the pod is replaced, or its container restarts."""
         pods = self.pods(name).items()
