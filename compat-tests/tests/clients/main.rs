@@ -3,6 +3,7 @@
 mod django;
 mod extensions;
 mod failover;
+mod go;
 mod http_rqlite;
 mod loading;
 mod mount;

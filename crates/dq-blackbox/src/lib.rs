@@ -15,6 +15,7 @@ pub mod differential;
 pub mod directory;
 #[cfg(target_os = "linux")]
 pub mod faults;
+pub mod go_caller;
 pub mod http;
 pub mod load;
 pub mod memory_group;

@@ -499,6 +499,20 @@ impl Sql for Pool {
 /// # Errors
 /// The directory cannot be written, or the build fails; then the error is the compiler's output.
 pub fn build_go(go: &Path, name: &str, directory: &Path) -> io::Result<PathBuf> {
+    build_go_with(Command::new(go).arg("build"), name, directory)
+}
+
+/// The same for a program that uses only the client of go-dqlite, which needs no C library.
+///
+/// # Errors
+/// The build fails.
+pub fn build_go_client(name: &str, directory: &Path) -> io::Result<PathBuf> {
+    let mut build = Command::new("go");
+    build.args(["build", "-tags", "nosqlite3"]);
+    build_go_with(build.env("CGO_ENABLED", "0"), name, directory)
+}
+
+fn build_go_with(build: &mut Command, name: &str, directory: &Path) -> io::Result<PathBuf> {
     // Concurrent builds would each compile the standard library, instead of finding it in the cache.
     let sources = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../compat-tests/go");
     let turn = std::fs::File::open(&sources)?;
@@ -508,8 +522,8 @@ pub fn build_go(go: &Path, name: &str, directory: &Path) -> io::Result<PathBuf> 
         .prefix(&format!("{name}-"))
         .tempdir_in(directory)?;
     let built = own.path().join(name);
-    let (succeeds, text) = Command::new(go)
-        .args(["build", "-buildvcs=false", "-mod=readonly", "-o"])
+    let (succeeds, text) = build
+        .args(["-buildvcs=false", "-mod=readonly", "-o"])
         .arg(&built)
         .arg(".")
         .current_dir(sources.join(name))

@@ -230,6 +230,12 @@ impl<'a> Reader<'a> {
         Ok(text)
     }
 
+    /// Returns whether the padding of `text`, which has just been read, is all zeros. Otherwise the sender's string had a NUL.
+    pub(crate) fn has_zero_padding(&self, text: &[u8]) -> bool {
+        let padding = &self.bytes[self.offset - padding(text.len() + 1)..self.offset];
+        padding.iter().all(|byte| *byte == 0)
+    }
+
     /// Reads a blob: a length word, the bytes, and padding. The padding is not checked.
     ///
     /// # Errors

@@ -2,11 +2,13 @@
 //!
 //! [`Request::decode`] validates a request in the same order as C dqlite, because the order determines the response:
 //! the type, the schema, the fixed fields, then the parameter header. Errors in the first two get a response
-//! ([`RequestError::failure`]); the others close the connection. Trailing bytes are ignored.
+//! ([`RequestError::failure`]); the others close the connection. Trailing bytes are ignored, except in the requests that
+//! carry SQL or parameters, where they are the sign of a NUL in a text.
 
 use std::fmt;
 
 use crate::codec::{DecodeError, Reader, put_text, put_u32, put_u64};
+use crate::codes::wire::MISMATCH;
 use crate::header::{Header, SCHEMA_DQ, begin_message, finish_message, request_type};
 use crate::tuple::Params;
 
@@ -189,9 +191,14 @@ pub enum RequestError {
         /// True for the five requests that prepare or execute statements, which fail with a different code.
         statement: bool,
     },
+    /// A NUL has cut the SQL or a parameter short, so the request would do something else than its client has asked for.
+    NulInText,
     /// The body is invalid. The connection is closed without a response.
     Malformed(DecodeError),
 }
+
+const NUL_IN_TEXT: &str = "the SQL or a text parameter contains a NUL character, or the parameters are malformed: \
+    remove the NUL, or pass the value as a blob";
 
 impl RequestError {
     /// Returns the code and message of the FAILURE response, or `None` if the connection must be closed instead.
@@ -204,6 +211,7 @@ impl RequestError {
             RequestError::UnknownSchema { statement: false } => {
                 Some((1005, "unrecognized schema version"))
             }
+            RequestError::NulInText => Some((MISMATCH, NUL_IN_TEXT)),
             RequestError::Malformed(_) => None,
         }
     }
@@ -220,6 +228,7 @@ impl fmt::Display for RequestError {
         match self {
             RequestError::UnknownType => f.write_str("unrecognized request type"),
             RequestError::UnknownSchema { .. } => f.write_str("unrecognized schema version"),
+            RequestError::NulInText => f.write_str(NUL_IN_TEXT),
             RequestError::Malformed(error) => write!(f, "request: {error}"),
         }
     }
@@ -248,20 +257,22 @@ impl<'a> Request<'a> {
                 flags: r.u64()?,
                 vfs: r.text()?,
             },
-            request_type::PREPARE => Request::Prepare {
-                schema,
-                db: r.u64()?,
-                sql: r.text()?,
-            },
+            request_type::PREPARE => {
+                let (db, sql) = (r.u64()?, read_sql(&mut r)?);
+                if !r.is_empty() {
+                    return Err(RequestError::NulInText);
+                }
+                Request::Prepare { schema, db, sql }
+            }
             request_type::EXEC => Request::Exec {
                 db: r.u32()?,
                 stmt: r.u32()?,
-                params: Params::decode(r.rest(), schema)?,
+                params: read_params(&r, schema)?,
             },
             request_type::QUERY => Request::Query {
                 db: r.u32()?,
                 stmt: r.u32()?,
-                params: Params::decode(r.rest(), schema)?,
+                params: read_params(&r, schema)?,
             },
             request_type::FINALIZE => Request::Finalize {
                 db: r.u32()?,
@@ -269,13 +280,13 @@ impl<'a> Request<'a> {
             },
             request_type::EXEC_SQL => Request::ExecSql {
                 db: r.u64()?,
-                sql: r.text()?,
-                params: Params::decode(r.rest(), schema)?,
+                sql: read_sql(&mut r)?,
+                params: params_after_sql(&r, schema)?,
             },
             request_type::QUERY_SQL => Request::QuerySql {
                 db: r.u64()?,
-                sql: r.text()?,
-                params: Params::decode(r.rest(), schema)?,
+                sql: read_sql(&mut r)?,
+                params: params_after_sql(&r, schema)?,
             },
             request_type::INTERRUPT => {
                 let word = r.u64()?;
@@ -459,6 +470,21 @@ impl<'a> Request<'a> {
         }
         finish_message(out, start, self.kind(), schema);
     }
+}
+
+fn read_sql<'a>(r: &mut Reader<'a>) -> Result<&'a [u8], RequestError> {
+    let sql = r.text()?;
+    (r.has_zero_padding(sql).then_some(sql)).ok_or(RequestError::NulInText)
+}
+
+fn read_params<'a>(r: &Reader<'a>, schema: u8) -> Result<Params<'a>, RequestError> {
+    let params = Params::decode(r.rest(), schema)?;
+    (params.is_exact().then_some(params)).ok_or(RequestError::NulInText)
+}
+
+/// A header that overruns the body is probably the rest of the SQL.
+fn params_after_sql<'a>(r: &Reader<'a>, schema: u8) -> Result<Params<'a>, RequestError> {
+    read_params(r, schema).map_err(|_| RequestError::NulInText)
 }
 
 /// The state of a follower at some time after the reads that it asks for began.

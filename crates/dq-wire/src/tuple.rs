@@ -5,10 +5,9 @@
 //! schema 1   u32 count, one code per value, zeros up to a word, the values
 //! ```
 //!
-//! A tuple is the tail of a request's body. If the body ends before it, there are no parameters. Two kinds of error
-//! have different consequences and are detected at different times. A header (count and codes) that overruns the body
-//! makes the whole request malformed, and [`Params::decode`] reports it. An invalid value only fails the statement, and
-//! is reported when that value is read.
+//! A tuple is the tail of a request's body. If the body ends before it, there are no parameters. A header (count and codes)
+//! that overruns the body makes the whole request malformed, and [`Params::decode`] reports it. A request whose values
+//! do not fill the rest [exactly](Params::is_exact) is refused.
 //!
 //! The statements of one request share a tuple, each taking as many values as it has parameters, so [`Params`] is a
 //! cursor that is consumed from left to right.
@@ -90,7 +89,7 @@ pub struct Params<'a> {
 
 impl<'a> Params<'a> {
     /// Decodes the header of a tuple. `rest` is what follows the fixed fields of the request's body; if it is empty,
-    /// there are no parameters. Bytes after the last value are ignored.
+    /// there are no parameters.
     ///
     /// # Errors
     /// `Incomplete` if the header does not fit in `rest`, which closes the connection. `Malformed` for a schema other
@@ -111,6 +110,26 @@ impl<'a> Params<'a> {
     /// Returns the number of values not yet read.
     pub fn remaining(&self) -> usize {
         self.cursor.count - self.cursor.taken
+    }
+
+    /// Returns whether the remaining values are valid, each text is padded with zeros, and nothing follows the last value.
+    ///
+    /// go-dqlite sends all of a string that contains a NUL, so the values after it would be read from that string's tail.
+    /// The padding of the header and of blobs is not checked, because go-dqlite and C dqlite leave it uninitialised.
+    pub fn is_exact(&self) -> bool {
+        let mut cursor = self.cursor;
+        while let Some(value) = cursor.next_value(self.bytes) {
+            match value {
+                Ok(ValueRef::Text(text) | ValueRef::Iso8601(text))
+                    if !Reader::at(self.bytes, cursor.offset).has_zero_padding(text) =>
+                {
+                    return false;
+                }
+                Ok(_) => {}
+                Err(_) => return false,
+            }
+        }
+        cursor.offset == self.bytes.len()
     }
 
     /// Returns the schema of the request, 0 or 1.

@@ -18,7 +18,7 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use crate::program::Run;
-use crate::testutil::{TIMEOUT, wait_for};
+use crate::testutil::{TIMEOUT, build_go_client, wait_for};
 
 /// The table that the writers expect. It has no constraint that would hide a repeated write.
 pub const SCHEMA: &str =
@@ -95,16 +95,7 @@ impl Client {
     /// # Errors
     /// The build fails.
     pub fn in_go(dir: &Path) -> io::Result<[Client; 2]> {
-        let program = dir.canonicalize()?.join("writers");
-        let (succeeds, text) = Command::new("go")
-            .args(["build", "-buildvcs=false", "-tags", "nosqlite3", "-o"])
-            .arg(&program)
-            .env("CGO_ENABLED", "0")
-            .current_dir(sources().join("go/writers"))
-            .outcome();
-        if !succeeds {
-            return Err(io::Error::other(text));
-        }
+        let program = build_go_client("writers", &dir.canonicalize()?)?;
         Ok(["go-dqlite-1", "go-dqlite-3"].map(|name| Client {
             name,
             program: program.clone(),

@@ -93,17 +93,33 @@ fn trailing_bytes_are_ignored() {
         decode(request_type::LEADER, 0, &[0; 24]),
         Ok(Request::Leader)
     );
-    let mut body = vec![0; 8];
-    body.extend_from_slice(b"select 1\0\0\0\0\0\0\0\0");
-    body.extend_from_slice(&[0; 16]);
-    let Ok(Request::QuerySql {
-        mut params, sql, ..
-    }) = decode(request_type::QUERY_SQL, 0, &body)
-    else {
-        panic!("refused");
-    };
-    assert_eq!(sql, b"select 1");
-    assert_eq!(params.next_value(), None);
+}
+
+#[test]
+fn nul_in_a_text_is_refused() {
+    let text_and_integer = b"\x02\x03\x01\xff\xff\xff\xff\xff";
+    let exec = |values: &[u8]| [&[0; 8], &text_and_integer[..], values, &[2; 8]].concat();
+    let with_sql = |sql: &[u8]| [&[0; 8], sql].concat();
+    assert!(decode(request_type::EXEC, 0, &exec(b"ann\0\0\0\0\0")).is_ok());
+    for (kind, body) in [
+        (request_type::EXEC, exec(b"ann\0b\0\0\0")),
+        (
+            request_type::QUERY,
+            exec(b"ann\0\0\0\0\0\x01\0\0\0\0\0\0\0"),
+        ),
+        (request_type::EXEC_SQL, with_sql(b"END\0x\0\0\0")),
+        (request_type::QUERY_SQL, with_sql(b"VACUUM \0\x01 INTO \0")),
+        (request_type::PREPARE, with_sql(b"VACUUM \0INTO ?\0\0")),
+    ] {
+        let decoded = decode(kind, 0, &body);
+        assert_eq!(decoded, Err(RequestError::NulInText), "{body:?}");
+    }
+}
+
+#[test]
+fn padding_of_a_blob_is_ignored() {
+    let body = [0, 0x0401, 1, u64::MAX].map(u64::to_le_bytes).concat();
+    assert!(decode(request_type::EXEC, 0, &body).is_ok());
 }
 
 proptest! {
@@ -116,7 +132,9 @@ proptest! {
         values in proptest::collection::vec(any_value(), 0..5),
         schema in 0u8..2,
     ) {
-        let refs: Vec<ValueRef<'_>> = values.iter().map(Value::as_value_ref).collect();
+        // UnixTime is the one type that parameters cannot have.
+        let values = values.iter().filter(|value| !matches!(value, Value::UnixTime(_)));
+        let refs: Vec<ValueRef<'_>> = values.map(Value::as_value_ref).collect();
         let params = ParamsBuf::from_values(&refs);
         let params = params.as_params();
         let requests = [
