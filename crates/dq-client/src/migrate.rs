@@ -52,11 +52,12 @@ impl Migration {
     /// They are sorted by numeric prefix, then by name.
     ///
     /// Down migrations are skipped: `NAME.down.sql` as used by sqlx and golang-migrate, and the equivalents of similar
-    /// tools. So is a file with the extension in another letter case, such as `.SQL`, which is logged as a warning.
+    /// tools.
     ///
     /// # Errors
     /// Fails if the directory or a file cannot be read, or if the migrations are in subdirectories, as with Diesel and
-    /// Prisma.
+    /// Prisma. Also fails on a file with the extension in another letter case, such as `.SQL`, or whose name is not
+    /// UTF-8.
     pub fn read_dir(dir: impl AsRef<Path>) -> Result<Vec<Migration>> {
         let dir = dir.as_ref();
         let failed = |path: &Path, error| Error::io(&path.display().to_string(), error);
@@ -80,10 +81,13 @@ impl Migration {
                 .extension()
                 .is_some_and(|it| it.eq_ignore_ascii_case("sql"))
             {
-                let path = path.display();
-                log::warn!(
-                    "{path} is not read as a migration: give it a UTF-8 name that ends in .sql, in lower case"
+                // Reading it could put it before migrations that have been applied without it.
+                let message = format!(
+                    "{}: a migration needs a UTF-8 name that ends in .sql, in lower case: rename the file, or move it \
+                     out of the directory",
+                    path.display()
                 );
+                return Err(Error::new(ErrorKind::Io, message));
             }
         }
         if let Some(path) = nested.filter(|_| migrations.is_empty()) {
@@ -470,6 +474,25 @@ mod tests {
         fs::write(dir.path().join("1_a/up.sql"), "").expect("written");
         let error = Migration::read_dir(dir.path()).expect_err("nothing to read");
         assert!(error.message().contains("subdirectories"), "{error}");
+    }
+
+    #[test]
+    fn file_that_would_be_skipped_is_refused() {
+        use std::os::unix::ffi::OsStrExt;
+
+        for name in [&b"2_b.SQL"[..], b"2_b.Sql", b"2_b\xe4.sql"] {
+            let dir = tempfile::tempdir().expect("a directory");
+            for name in [b"1_a.sql", name, b"3_c.sql"] {
+                let path = dir.path().join(std::ffi::OsStr::from_bytes(name));
+                fs::write(path, "SELECT 1").expect("written");
+            }
+            let error = Migration::read_dir(dir.path()).expect_err("one would be missing");
+            let message = error.message();
+            assert!(
+                message.contains("2_b") && message.contains("lower case"),
+                "{error}"
+            );
+        }
     }
 
     #[test]
