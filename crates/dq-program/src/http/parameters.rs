@@ -4,6 +4,45 @@ use std::time::Duration;
 
 use super::response::Failure;
 
+/// The parameters of dq, and those of rqlite 10 on any of its routes. rqlite 8 had `chunk_kb`.
+const KNOWN: [&str; 35] = [
+    "associative",
+    "blob_array",
+    "bypass",
+    "chunk_kb",
+    "compress",
+    "database",
+    "db",
+    "db_timeout",
+    "fmt",
+    "freshness",
+    "freshness_strict",
+    "key",
+    "level",
+    "linearizable_timeout",
+    "noleader",
+    "nonvoters",
+    "noparse",
+    "norwrandom",
+    "norwtime",
+    "pretty",
+    "q",
+    "qualify_columns",
+    "queue",
+    "raft_index",
+    "redirect",
+    "retries",
+    "sync",
+    "tables",
+    "timeout",
+    "timings",
+    "trailing_logs",
+    "transaction",
+    "vacuum",
+    "ver",
+    "wait",
+];
+
 /// The name-value pairs of a query string.
 #[derive(Debug, Default)]
 pub(super) struct Parameters(Vec<(String, String)>);
@@ -29,6 +68,21 @@ impl Parameters {
     /// Returns whether a flag is present. Its value is ignored.
     pub(super) fn has(&self, name: &str) -> bool {
         self.get(name).is_some()
+    }
+
+    /// Checks that dq or rqlite defines every name.
+    ///
+    /// # Errors
+    /// A name is unknown.
+    pub(super) fn check_names(&self) -> Result<(), Failure> {
+        let mut names = self.0.iter().map(|(name, _)| name.as_str());
+        let Some(name) = names.find(|name| !KNOWN.contains(name)) else {
+            return Ok(());
+        };
+        Err(Failure::bad(format!(
+            "unknown parameter `{name}`: correct or remove it (`transaction` makes a request atomic, and `db=NAME` \
+             selects the database); nothing was done"
+        )))
     }
 
     /// Returns a duration in Go's syntax: 500ms, 1.5s or 1m30s. A negative one counts as 0.

@@ -61,6 +61,14 @@ impl Handler {
         use Handler::{Backup, Load, QueryInUrl, Sql, Watch};
         matches!(self, QueryInUrl | Sql(_) | Watch | Backup | Load)
     }
+
+    fn may_write(self) -> bool {
+        use Handler::{Load, Remove, Sql, StepDown};
+        matches!(
+            self,
+            Sql(Endpoint::Execute | Endpoint::Request) | Load | Remove | StepDown
+        )
+    }
 }
 
 /// Every route, with the permission that it requires. No handler can be reached in any other way.
@@ -152,12 +160,16 @@ impl Router {
             .gate
             .admit(&parts.headers, client, permission, database);
         let access = &*access.await?;
-        // Commands call it `--database`. If it were ignored like other unknown parameters, the wrong database would change.
+        // Commands call it `--database`. If it were ignored, the request would use the wrong database.
         let mut named = parameters.all("database");
         if handler.uses_database() && named.any(|it| !it.is_empty() && it != database) {
             return Err(Failure::bad(
                 "unknown parameter `database`: select the database with `db=NAME`; nothing was done",
             ));
+        }
+        // A misspelt `transaction` or `db` would change what is written. Reads ignore it, as in rqlite.
+        if handler.may_write() {
+            parameters.check_names()?;
         }
         let handled = pin!(self.dispatch(handler, (&parts, body), &parameters, access, client));
         match handler {

@@ -74,6 +74,32 @@ fn parameter_database_must_name_the_database_in_use() {
 }
 
 #[test]
+fn unknown_parameter_is_refused_by_routes_that_write() {
+    let (server, http) = start(1);
+    pool([&server], "app").run("CREATE TABLE mine AS SELECT 7");
+    let json = r#"["DELETE FROM mine"]"#;
+    for (method, path, body, name) in [
+        ("POST", "/db/execute?transactions", json, "transactions"),
+        ("POST", "/db/execute?timings&atomic=true", json, "atomic"),
+        ("POST", "/db/request?Transaction", json, "Transaction"),
+        ("POST", "/db/load?bd=other", "DELETE FROM mine", "bd"),
+        ("POST", "/leader?id=2", "", "id"),
+        ("DELETE", "/remove?dry_run", r#"{"id": "2"}"#, "dry_run"),
+    ] {
+        let response = dq_blackbox::http::ask(&http, method, path, &[], body);
+        assert_eq!(response.status, 400, "{path}");
+        assert_contains!(response.body, &format!("unknown parameter `{name}`"));
+    }
+    // Browsers and libraries add parameters to get around caches.
+    let read = get(&http, "/db/query?q=SELECT+*+FROM+mine&_=17");
+    assert_contains!(read.body, "[[7]]");
+    let known =
+        "&transaction&timings&level=weak&redirect&retries=1&noparse&norwrandom&wait&database=app&";
+    let written = post(&http, &format!("/db/execute?{known}"), json);
+    assert_contains!(written.body, r#""rows_affected":1"#);
+}
+
+#[test]
 fn load_honours_or_refuses_transactions_and_pragmas() {
     let (server, http) = start(1);
     let check = "SELECT (SELECT count(*) FROM p) * 10 + (SELECT count(*) FROM c)";
