@@ -2,7 +2,8 @@
 //! [`named!`](crate::named).
 
 use crate::error::{Error, ErrorKind, Result};
-use crate::value::{ConversionError, Parameter, ToValue, ValueRef};
+use crate::sql::Script;
+use crate::value::{ConversionError, FromValue, Parameter, ToValue, Value, ValueRef};
 
 /// Values for a statement's parameters, either positional or named.
 ///
@@ -10,7 +11,8 @@ use crate::value::{ConversionError, Parameter, ToValue, ValueRef};
 /// [`params!`](crate::params) and [`named!`](crate::named).
 ///
 /// Positional values are bound to `?1`, `?2` and so on. As in SQLite, named parameters are numbered too, in the order in
-/// which they first appear. `$2` is such a name, so write `?2` for the second value.
+/// which they first appear. `$2` is such a name, so the call fails if it would not get the second value. Write `?2`
+/// instead.
 ///
 /// If the SQL has several statements, they consume the values from left to right. The number of values must equal the
 /// number of parameters, or the call fails without executing anything.
@@ -62,15 +64,49 @@ pub(crate) fn bind_error(name: &str, error: &ConversionError) -> Error {
     Error::new(ErrorKind::Type, format!("parameter {name}: {error}"))
 }
 
-/// Returns owned copies of the parameter values in binding order, so that they can be sent to another thread.
+/// Copies of a statement's parameter values, which can be sent to another thread.
+#[derive(Debug)]
+pub struct Owned {
+    values: Vec<Value>,
+    /// The name of each value. Without names, the values are in binding order.
+    names: Vec<String>,
+}
+
+impl Owned {
+    #[cfg(feature = "tokio")]
+    pub(crate) fn values(&self) -> &[Value] {
+        &self.values
+    }
+}
+
+impl Params for Owned {
+    fn bindings(&self) -> Result<Bindings<'_>> {
+        if self.names.is_empty() {
+            return self.values.bindings();
+        }
+        let pairs = self.names.iter().zip(&self.values);
+        let named = pairs.map(|(name, value)| Ok((name.as_str(), value.to_value()?)));
+        Ok(Bindings::Named(named.collect::<Result<_>>()?))
+    }
+}
+
+/// Checks that the values fit the SQL, and copies them.
 ///
 /// # Errors
-/// Fails if the number of values is wrong or a name is missing.
-pub fn owned(sql: &str, params: &impl Params) -> Result<Vec<crate::Value>> {
-    let bindings = params.bindings()?;
-    let values = crate::sql::Script::new(sql).bind(&bindings)?;
-    let owned = |value| Ok(crate::FromValue::from_value(value)?);
-    values.into_iter().map(owned).collect()
+/// Fails if the values do not match the parameters.
+pub fn owned(sql: &str, params: &impl Params) -> Result<Owned> {
+    let (script, bindings) = (Script::new(sql), params.bindings()?);
+    let (mut values, mut names) = (script.bind(&bindings)?, Vec::new());
+    if let (true, Bindings::Named(named)) = (script.needs_names(), &bindings) {
+        names = named.iter().map(|(name, _)| (*name).to_owned()).collect();
+        let given = named.iter().map(|(_, value)| Ok(value.to_wire()?));
+        values = given.collect::<Result<_>>()?;
+    }
+    let copies = values
+        .into_iter()
+        .map(|value| Ok(Value::from_value(value)?));
+    let values = copies.collect::<Result<_>>()?;
+    Ok(Owned { values, names })
 }
 
 impl Params for () {

@@ -9,8 +9,8 @@
 //!
 //! On checkout, the pool checks the socket to see that the server has not closed it. A session that has been idle for
 //! over a second also gets a health check, in which the server must confirm that it is still the leader, and lists the
-//! members. A session returns to the pool only if it has no outstanding response, no open transaction and no fatal
-//! error.
+//! members. A session returns to the pool only if it has no outstanding response, no open transaction, no changed
+//! setting and no fatal error.
 //!
 //! [`Pool::execute`], [`Pool::query`] and [`Pool::transaction`] retry statements that are known to have had no effect
 //! (see [`RetryPolicy`]). A write that loses its response first asks the leader whether it has committed. If even
@@ -206,7 +206,8 @@ impl Pool {
     ///
     /// # Errors
     /// See [`Session::execute`]. SQL that begins a transaction without ending it is rejected, because the next call may
-    /// get a different connection.
+    /// get a different connection. So is a PRAGMA that changes a setting of the connection, unless other statements
+    /// follow it in this call. It then applies only to those. Use [`Config::setup`] for settings that should last.
     pub fn execute(&self, sql: &str, params: impl Params) -> Result<Done> {
         self.retry(self.admit(sql)?, |connection| {
             Ok(connection.execute(sql, &params)?)
@@ -384,7 +385,7 @@ impl Pool {
     /// Validates the SQL and returns its retry policy. Reads can be retried even if their outcome is unknown.
     ///
     /// Rejects a write that would deadlock with the enclosing transaction, and a script that leaves a transaction open,
-    /// since that would be rolled back when the connection is released.
+    /// since that would be rolled back when the connection is released. Also rejects a setting that no statement follows.
     pub(crate) fn admit(&self, sql: &str) -> Result<RetryPolicy> {
         let script = Script::new(sql);
         if script.leaves_transaction_open() {
@@ -392,6 +393,8 @@ impl Pool {
                            with COMMIT in the same call";
             return Err(Error::new(ErrorKind::Sql, message));
         }
+        (script.settings())
+            .check(", or put it before the statements that need it, in the same call")?;
         scope::check(self.identity(), || script.takes_write_lock())?;
         let mut policy = self.retry;
         policy.idempotent |= script.is_read_only();

@@ -138,6 +138,8 @@ impl Session {
             };
             done.map_err(|error| error.in_setup(sql))?;
         }
+        // These settings are the pool's own.
+        self.allow_reuse();
         Ok(())
     }
 
@@ -340,6 +342,7 @@ impl Session {
                 _ => rolled_back(),
             });
         }
+        self.must_discard |= script.settings().outlast_call();
         let only_rolls_back = effect.first == Kind::Rollback && !effect.is_several;
         if effect.writes && !only_rolls_back && !self.transaction.is_undone_with_connection() {
             self.conn.want_receipt();

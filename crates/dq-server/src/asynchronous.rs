@@ -10,10 +10,10 @@
 
 use std::time::Duration;
 
-use dq_client::local::{self, blocking};
+use dq_client::local::{self, Owned, blocking};
 use dq_client::{
     AsyncConnection, AsyncPool, AsyncTransaction, Batch, BatchResults, Done, Error, ErrorKind,
-    FromRow, MigrateError, Migration, Params, Result, Value,
+    FromRow, MigrateError, Migration, Params, Result,
 };
 use tokio::task::coop;
 
@@ -364,8 +364,8 @@ impl AsyncReader {
     async fn run<T: Send + 'static>(
         &self,
         sql: &str,
-        values: Result<Vec<Value>>,
-        query: fn(&Reader, &str, &[Value]) -> Result<T>,
+        values: Result<Owned>,
+        query: fn(&Reader, &str, &Owned) -> Result<T>,
     ) -> Result<T> {
         let values = values?;
         let reader = match self.at_once(|reader| query(reader, sql, &values)).await {

@@ -66,7 +66,7 @@ pub(super) trait Exchange: Send + 'static {
 /// The application's SQL and its parameter values. Cheap to clone.
 #[derive(Debug)]
 pub(super) struct SqlRequest<T> {
-    text: Arc<(String, Vec<Value>)>,
+    text: Arc<(String, params::Owned)>,
     call: for<'a> fn(&'a [u8]) -> Call<'a>,
     finish: fn(&mut Session) -> Result<T>,
 }
@@ -138,7 +138,7 @@ impl<T: Send + 'static> Exchange for SqlRequest<T> {
             Value::Blob(blob) => blob.len(),
             _ => 8,
         };
-        let size = sql.len() + values.iter().map(size).sum::<usize>();
+        let size = sql.len() + values.values().iter().map(size).sum::<usize>();
         size <= NONBLOCKING_SEND_MAX && !session.is_in_doubt()
     }
 

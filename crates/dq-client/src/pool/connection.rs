@@ -37,7 +37,7 @@ impl Connection {
     }
 
     /// Closes the connection instead of returning it to the pool. Use this if the next user must not see the session's
-    /// settings or temporary tables.
+    /// temporary tables. A connection whose settings a PRAGMA has changed is always closed.
     pub fn close(mut self) {
         self.session = None;
     }

@@ -12,22 +12,36 @@ use crate::sql::Script;
 
 #[cfg(feature = "tokio")]
 pub use crate::asynchronous::{clock, of_read, work::blocking};
-pub use crate::params::owned;
+pub use crate::params::{Owned, owned};
 pub use crate::session::no_row;
 
 /// Returns a statement's parameter values in binding order. `count` is the highest parameter number. The SQL is only
 /// parsed to resolve names or report an error.
 ///
 /// # Errors
-/// Fails if the number of values is wrong or a name is missing.
+/// Fails if the values do not match the parameters.
 pub fn bind<'v>(sql: &str, count: usize, given: &'v Bindings<'_>) -> Result<Vec<ValueRef<'v>>> {
+    // The `$1` of a statement with one parameter is always in its place.
+    let may_be_misnumbered = |after_dollar: &str| {
+        let digits = after_dollar.bytes().take_while(u8::is_ascii_digit).count();
+        digits > 0 && (count > 1 || &after_dollar[..digits] != "1")
+    };
     match given {
-        // A `$2` may come before its `$1`, which gets a warning.
-        Bindings::Ordered(values) if values.len() == count && !sql.contains("$2") => {
+        Bindings::Ordered(values)
+            if values.len() == count && !sql.split('$').skip(1).any(may_be_misnumbered) =>
+        {
             params::to_wire(values)
         }
         _ => Script::new(sql).bind(given),
     }
+}
+
+/// Rejects a PRAGMA that would only change a setting of the connection on which it happens to run.
+///
+/// # Errors
+/// The SQL is such a PRAGMA.
+pub fn check_settings(sql: &str) -> Result<()> {
+    Script::new(sql).settings().check("")
 }
 
 /// Returns the error of a query that returned several rows instead of one.

@@ -4,9 +4,8 @@
 //! SQLite's tokenizer would see. The result for invalid SQL is unspecified.
 
 mod parameters;
+mod settings;
 mod tokens;
-
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use dq_wire::ValueRef;
 use dq_wire::sql::{self, ScanState, Transaction};
@@ -15,6 +14,7 @@ use crate::error::Result;
 use crate::params::Bindings;
 pub(crate) use parameters::ParameterNames;
 use parameters::Parameters;
+pub(crate) use settings::Settings;
 use tokens::{Token, Tokens};
 
 /// The PRAGMAs whose argument says what to read. For all others, `name(value)` is the same as `name = value`.
@@ -114,6 +114,13 @@ impl<'a> Script<'a> {
         &self.statements
     }
 
+    /// Returns the settings of the connection that it changes.
+    pub(crate) fn settings(&self) -> Settings {
+        let mut settings = Settings::default();
+        (self.statements.iter()).for_each(|statement| settings.add(statement.text));
+        settings
+    }
+
     pub(crate) fn parameter_names(&self) -> ParameterNames {
         self.parameters.to_names()
     }
@@ -127,18 +134,14 @@ impl<'a> Script<'a> {
     /// Returns the values to send, one for each parameter of each statement.
     ///
     /// # Errors
-    /// The number of values is wrong, or a name is missing.
+    /// The number of values is wrong, a name is missing, or a `$N` would not get the Nth positional value.
     pub(crate) fn bind<'v>(&self, given: &'v Bindings<'_>) -> Result<Vec<ValueRef<'v>>> {
-        static HAS_WARNED: AtomicBool = AtomicBool::new(false);
-        if let (Some(name), Bindings::Ordered(_)) = (self.parameters.misnumbered, given)
-            && !HAS_WARNED.swap(true, Ordering::Relaxed)
-        {
-            let (number, sql) = (&name[1..], self.sql);
-            log::warn!(
-                "SQLite binds {name} by where it first appears, not by its number: write ?{number} instead, in `{sql:.200}`"
-            );
-        }
         self.parameters.bind(given)
+    }
+
+    /// Returns whether its values can only be given by name, because a `$N` would not get the Nth one.
+    pub(crate) fn needs_names(&self) -> bool {
+        self.parameters.misnumbered.is_some()
     }
 
     /// Returns whether this is a single query that does not write. No function of dqlite changes the database.

@@ -60,30 +60,44 @@ impl<'a> Parameters<'a> {
 
     /// See [`super::Script::bind`].
     pub(super) fn bind<'v>(&self, given: &'v Bindings<'_>) -> Result<Vec<ValueRef<'v>>> {
-        bind(&self.texts, given)
+        bind(&self.texts, self.misnumbered, given)
     }
 
     pub(super) fn to_names(&self) -> ParameterNames {
-        ParameterNames(self.texts.iter().map(|&text| text.into()).collect())
+        ParameterNames {
+            texts: self.texts.iter().map(|&text| text.into()).collect(),
+            misnumbered: self.misnumbered.map(Box::from),
+        }
     }
 }
 
 /// The parameters of a script, kept for further runs of it.
-pub(crate) struct ParameterNames(Vec<Box<str>>);
+pub(crate) struct ParameterNames {
+    texts: Vec<Box<str>>,
+    misnumbered: Option<Box<str>>,
+}
 
 impl ParameterNames {
     /// See [`super::Script::bind`].
     pub(crate) fn bind<'v>(&self, given: &'v Bindings<'_>) -> Result<Vec<ValueRef<'v>>> {
-        bind(&self.0, given)
+        bind(&self.texts, self.misnumbered.as_deref(), given)
     }
 }
 
 fn bind<'v>(
     texts: &[impl Deref<Target = str>],
+    misnumbered: Option<&str>,
     given: &'v Bindings<'_>,
 ) -> Result<Vec<ValueRef<'v>>> {
     match given {
         Bindings::Ordered(values) => {
+            if let Some(name) = misnumbered {
+                let number = &name[1..];
+                return Err(type_error(format!(
+                    "{name} would not get value {number}, because SQLite numbers such parameters in the order in which \
+                     they appear: write ?{number} instead, and ?N for every other $N"
+                )));
+            }
             let (count, given) = (texts.len(), values.len());
             if count != given {
                 let s = if count == 1 { "" } else { "s" };
@@ -169,17 +183,19 @@ mod tests {
     }
 
     #[test]
-    fn dollar_numbers_out_of_order_are_noticed() {
+    fn dollar_numbers_out_of_order_are_refused() {
         for (sql, want) in [
             ("SELECT $2, $1", Some("$2")),
             ("SELECT $1, $3", Some("$3")),
+            ("SELECT ?, $1", Some("$1")),
             ("SELECT $1, $2, $1", None),
             ("SELECT $1; SELECT $1", None),
             ("SELECT $1; SELECT $2", None),
             ("SELECT ?2, ?1, '$9'", None),
         ] {
-            assert_eq!(Script::new(sql).parameters.misnumbered, want, "{sql}");
-            assert_eq!(bound(sql, (1, 2)), Ok(vec![1, 2]), "{sql}");
+            let found = bound(sql, (1, 2)).map_err(|message| message[..2].to_owned());
+            let want = want.map_or(Ok(vec![1, 2]), |name| Err(name.to_owned()));
+            assert_eq!(found, want, "{sql}");
         }
     }
 

@@ -18,7 +18,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::params::Params;
 use crate::row::FromRow;
 use crate::session::Done;
-use crate::sql::{Kind, ParameterNames, Script, sets_foreign_keys};
+use crate::sql::{Kind, ParameterNames, Script, Settings, sets_foreign_keys};
 use crate::value::without_nul;
 use results::Output;
 pub use results::{BatchResults, Step};
@@ -62,6 +62,7 @@ pub struct Batch {
     /// The encoded SQL and parameters.
     scripts: Vec<u8>,
     analysed: BTreeMap<Box<str>, Analysis>,
+    settings: Settings,
     /// The first mistake in building the batch.
     error: Option<Error>,
 }
@@ -96,6 +97,7 @@ impl Batch {
             statements: Vec::new(),
             scripts: Vec::new(),
             analysed: BTreeMap::new(),
+            settings: Settings::default(),
             error: None,
         }
     }
@@ -181,8 +183,13 @@ impl Batch {
         if let Some(known) = self.analysed.get(sql) {
             let bindings = params.bindings()?;
             let values = known.parameters.bind(&bindings)?.into_iter();
-            let text = &sql.as_bytes()[known.span.clone()];
-            put_script(&mut self.scripts, text, values.map(|value| (None, value)));
+            let text = &sql[known.span.clone()];
+            self.settings.add(text);
+            put_script(
+                &mut self.scripts,
+                text.as_bytes(),
+                values.map(|value| (None, value)),
+            );
             return Ok(known.effect);
         }
         without_nul(sql)?;
@@ -212,6 +219,7 @@ impl Batch {
             .bind(&bindings)?
             .into_iter()
             .map(|value| (None, value));
+        self.settings.add(statement.text);
         put_script(&mut self.scripts, statement.text.as_bytes(), values);
         if self.analysed.len() < ANALYSED_MAX {
             let start = statement.text.as_ptr().addr() - sql.as_ptr().addr();
@@ -235,6 +243,7 @@ impl Batch {
         if let Some(error) = self.error {
             return Err(error);
         }
+        (self.settings).check(", or add it before the statements that need it")?;
         let options = Options {
             transaction: true,
             checked: true,
@@ -253,6 +262,7 @@ impl Batch {
         Ok(BatchRequest {
             id: self.id,
             count: self.statements.len(),
+            changes_settings: self.settings.outlast_call(),
             body,
         })
     }

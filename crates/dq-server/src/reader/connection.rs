@@ -276,6 +276,9 @@ impl Connection {
                     0 => warm_up(&self.reader_pin.database().clone(), || self.prepare(sql))?,
                     _ => self.prepare(sql)?,
                 });
+                if self.is_dirty {
+                    local::check_settings(sql)?;
+                }
                 let bytes = prepared.stmt.memory() + sql.len() + ROW_BYTES;
                 (prepared, bytes)
             }

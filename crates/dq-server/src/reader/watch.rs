@@ -17,7 +17,7 @@ use std::task::{Wake, Waker};
 use std::thread::{self, Thread};
 use std::time::{Duration, Instant};
 
-use dq_client::{Error, ErrorKind, FromRow, Params, Result, Value, local};
+use dq_client::{Error, ErrorKind, FromRow, Params, Result, local};
 
 use super::connection::ReadSet;
 use super::invalidation::{Alarm, Bell, WatchId, Watched};
@@ -94,7 +94,7 @@ pub struct Watch {
 #[derive(Debug)]
 struct Query {
     sql: String,
-    values: Vec<Value>,
+    values: local::Owned,
 }
 
 /// A query that has been run.

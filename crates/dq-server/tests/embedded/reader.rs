@@ -112,8 +112,9 @@ fn reader_is_read_only_sandboxed_and_stateless() {
     assert_eq!(bytes, b"a\0b");
     let text = reader.query_one::<String>(with_nul, ());
     assert_eq!(text.expect_err("not a text").kind(), ErrorKind::Type);
-    // A PRAGMA's effect does not outlast its query.
-    assert_eq!(run("PRAGMA foreign_keys = OFF").unwrap(), [0i64; 0]);
+    // A setting is refused, and does not outlast its query.
+    let refused = run("PRAGMA foreign_keys = OFF").expect_err("it would be lost");
+    assert!(refused.message().contains("Config::setup"), "{refused}");
     assert_eq!(run("PRAGMA foreign_keys").unwrap(), [1]);
     // The same holds if SQLite executes it although the SQL is rejected, or only explained.
     assert_eq!(code(run("PRAGMA foreign_keys = OFF; SELECT 1")), Some(1));

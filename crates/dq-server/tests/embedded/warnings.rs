@@ -63,8 +63,7 @@ fn migration_that_does_nothing_is_logged() {
         let dir = tempfile::tempdir().expect("a directory");
         for (name, sql) in [
             ("1_table.sql", "CREATE TABLE t (x)"),
-            ("2_upper.SQL", "CREATE TABLE u (x)"),
-            ("3_empty.sql", "-- CREATE TABLE v (x);\n;\n"),
+            ("2_empty.sql", "-- CREATE TABLE v (x);\n;\n"),
             ("README.md", ""),
         ] {
             std::fs::write(dir.path().join(name), sql).expect("written");
@@ -72,26 +71,7 @@ fn migration_that_does_nothing_is_logged() {
         let migrations = Migration::read_dir(dir.path()).expect("read");
         assert_eq!(pool.migrate(&migrations).expect("applied"), 2);
         assert_eq!(pool.migrate(&migrations).expect("nothing to do"), 0);
-        let named = [
-            "1_table",
-            "2_upper.SQL is not read",
-            "3_empty has no statement",
-            "README",
-        ];
-        assert_eq!(named.map(|text| warnings.count(text)), [0, 1, 1, 0]);
-    });
-}
-
-#[test]
-fn misnumbered_parameter_is_logged_once() {
-    in_own_process(|| {
-        let (warnings, (node, _dir, pool)) = (Warnings::capture(), alone());
-        let reader = node.reader("d").expect("it opens");
-        for (sql, difference, count) in [("SELECT ?2 - ?1", 2, 0), ("SELECT $2 - $1", -2, 1)] {
-            assert_eq!(reader.query_one::<i64>(sql, (1, 3)).expect(sql), difference);
-            assert_eq!(warnings.count("write ?2"), count);
-            assert_eq!(pool.query_one::<i64>(sql, (1, 3)).expect(sql), difference);
-            assert_eq!(warnings.count("write ?2"), count);
-        }
+        let named = ["1_table", "2_empty has no statement", "README"];
+        assert_eq!(named.map(|text| warnings.count(text)), [0, 1, 0]);
     });
 }

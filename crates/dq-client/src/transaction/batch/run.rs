@@ -9,16 +9,18 @@ use dq_wire::batch::{
 
 use super::results::{BatchResults, Output};
 use crate::error::{Error, ErrorKind, Outcome, Result};
-use crate::rows;
-use crate::session::{Done, Session};
+use crate::rows::{self, Rows};
+use crate::session::{Call, Done, Session};
+use crate::sql::Script;
 use crate::transaction::TxMode;
-use crate::value::Parameter;
 
 /// A valid batch, ready to be sent.
 pub(crate) struct BatchRequest {
     pub(super) id: u64,
     /// The number of statements.
     pub(super) count: usize,
+    /// Whether its session has to be closed afterwards, because of a PRAGMA.
+    pub(super) changes_settings: bool,
     pub(crate) body: Vec<u8>,
 }
 
@@ -44,7 +46,9 @@ impl BatchRequest {
         match session.conn().receive_results() {
             Ok(results) => {
                 let results = self.collect(results);
-                session.allow_reuse();
+                if !self.changes_settings {
+                    session.allow_reuse();
+                }
                 results
             }
             Err(error) if error.sqlite_code() == Some(UNSUPPORTED as i32) => {
@@ -139,13 +143,18 @@ fn run_statement(
     expectation: Expectation,
 ) -> Result<Output> {
     let sql = String::from_utf8_lossy(script.sql);
-    let values = script
-        .parameters
-        .map(|(_, value)| Parameter::Borrowed(value));
-    let values: Vec<_> = values.collect();
+    // The batch has bound the values already, and no longer has their names.
+    let values: Vec<_> = script.parameters.map(|(_, value)| value).collect();
+    let (parsed, text) = (Script::new(&sql), script.sql);
     let output = match expectation.counted {
-        Counted::Changed => Output::Done(session.execute(&sql, values)?),
-        Counted::Returned => Output::Rows(session.query(&sql, values)?.into_batches()?),
+        Counted::Changed => {
+            session.start(&parsed, Call::ExecSql(text), &values)?;
+            Output::Done(session.finish_execute()?)
+        }
+        Counted::Returned => {
+            session.start(&parsed, Call::QuerySql(text), &values)?;
+            Output::Rows(Rows::begin(session)?.into_batches()?)
+        }
     };
     let checked = expectation.check(output.count());
     checked.map_err(|message| Error::new(ErrorKind::RowCount, message))?;

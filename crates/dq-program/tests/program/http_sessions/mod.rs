@@ -586,3 +586,12 @@ fn freshness_without_a_leader_is_a_stale_read() {
     );
     assert_eq!(write.status, 504, "{write:?}");
 }
+
+#[test]
+fn dollar_numbers_are_bound_by_name_in_any_order() {
+    let (_server, http) = start(1);
+    let body = json!([["SELECT $2 - $1", {"1": 1, "$2": 3}]]).to_string();
+    for path in ["/db/query", "/db/query?level=none", "/db/request"] {
+        assert_contains!(post(&http, path, &body).body, r#""values":[[2]]"#);
+    }
+}

@@ -202,6 +202,20 @@ fn large_values_pass_unchanged() {
     check_large_values(&proxy([&node]));
 }
 
+/// A proxy has no batches, so the client sends values whose names it has already resolved.
+#[test]
+fn batch_binds_dollar_numbers_by_name() {
+    let node = single(&[]);
+    let proxy = proxy([&node]);
+    let mut batch = dq_client::Batch::new();
+    let step = batch.query_one::<i64>(
+        "SELECT $2 - $1",
+        dq_client::Named(&[("$1", &1), ("$2", &3)]),
+    );
+    let results = pool([&proxy], "app").batch(batch).expect("it runs");
+    assert_eq!(results.get(step).expect("a number"), 2);
+}
+
 #[test]
 fn shell_works_and_the_operator_is_sent_to_a_member() {
     let fixture = Fixture::start();
