@@ -291,7 +291,7 @@ fn script_that_begins_like_a_dump_runs_as_usual() {
     needs!("sqlite3");
     let site = Site::new();
     let dir = site.make("script", "");
-    let start = "BEGIN TRANSACTION;\nCREATE TABLE t\n(a UNIQUE);\n\nINSERT INTO t VALUES (1); INSERT INTO t VALUES (1);";
+    let start = ".bail off\nBEGIN TRANSACTION;\nCREATE TABLE t\n(a UNIQUE);\nINSERT INTO t VALUES (1); INSERT INTO t VALUES (1);";
     let middles = [
         "SELECT 5;",
         "INSERT INTO t VALUES (last_insert_rowid() + 1);",

@@ -47,7 +47,7 @@ fn the_tasks_of_an_operator() {
 fn sql(site: &Site) {
     let schema = "CREATE TABLE customer (id INTEGER PRIMARY KEY, name TEXT);\nINSERT INTO customer (name) VALUES ('first');\n";
     fs::write(site.root.path().join("schema.sql"), schema).expect("written");
-    let load = "dq-server sql --server 10.0.0.1:9000 --database app --bail -f schema.sql";
+    let load = "dq-server sql --server 10.0.0.1:9000 --database app -f schema.sql";
     site.expect(load, &[], &[]);
     site.expect(CUSTOMERS, &[], &[r#""name":"first""#]);
     let shell = "dq-server sql --server 10.0.0.1:9000,10.0.0.2:9000 --database app";

@@ -170,10 +170,6 @@ impl Settings {
         }
     }
 
-    pub(crate) fn has_keys_off(&self) -> bool {
-        self.values.get("foreign_keys").is_some_and(|it| it == "0")
-    }
-
     /// Returns the settings as one line of SQL.
     pub(crate) fn as_sql(&self) -> String {
         let set = |(name, value)| format!("PRAGMA {name}={value};");

@@ -19,7 +19,11 @@ use crate::sql::splitter::ended;
 
 /// Each command's name, arguments and description.
 pub(crate) const COMMANDS: [(&str, &str, &str); 23] = [
-    (".bail", "on|off", "Stop at the first statement that fails"),
+    (
+        ".bail",
+        "on|off",
+        "Stop at the first error; on by default, except for typed input",
+    ),
     (
         ".changes",
         "on|off",
@@ -135,7 +139,7 @@ impl<W: Write> Shell<'_, W> {
     fn change_setting(&mut self, name: &str, arguments: &[&str]) -> Result<bool, ShellError> {
         let output = &mut self.output;
         match (name, arguments) {
-            (".bail", [switch]) => self.bail = is_on(switch)?,
+            (".bail", [switch]) => self.bail = Some(is_on(switch)?),
             (".changes", [switch]) => self.changes = is_on(switch)?,
             (".headers", [switch]) => output.headers = Some(is_on(switch)?),
             (".mode", [mode, table @ ..]) if table.len() <= 1 => {

@@ -63,6 +63,8 @@ pub(crate) struct Link {
     runs_batches: bool,
     /// Whether the server accepts any statement as a query. C dqlite does not.
     queries_all: bool,
+    /// Whether the server sends NULL in a date column as NULL. C dqlite sends an empty date.
+    sends_null: bool,
     /// Set once a PRAGMA was run.
     has_settings: bool,
     transaction: Transaction,
@@ -74,7 +76,8 @@ pub(crate) struct Link {
 }
 
 /// The reason why statements are refused while a transaction is lost.
-const LOST: &str = "the transaction is lost: statements are skipped up to COMMIT or ROLLBACK";
+pub(super) const LOST: &str =
+    "the transaction is lost: statements are skipped up to COMMIT or ROLLBACK";
 
 /// Advice for when a cluster has lost its leader.
 const NO_LEADER: &str = "`dq-server status` says what to do";
@@ -89,6 +92,7 @@ impl Link {
             is_stranded: false,
             runs_batches: true,
             queries_all: false,
+            sends_null: false,
             has_settings: false,
             announces_waits: false,
             transaction: Transaction::None,
@@ -172,6 +176,15 @@ impl Link {
         sql: &str,
         mut f: impl FnMut(&mut Rows<'_>) -> Result<(), ShellError>,
     ) -> Result<(), ShellError> {
+        self.run_with_server(sql, |rows, _| f(rows))
+    }
+
+    /// Like [`Link::run`], and also tells `f` whether the server that has answered [sends NULL](Link::sends_null).
+    fn run_with_server(
+        &mut self,
+        sql: &str,
+        mut f: impl FnMut(&mut Rows<'_>, bool) -> Result<(), ShellError>,
+    ) -> Result<(), ShellError> {
         let (effect, kind) = (Effect::of(sql), StatementKind::of(sql));
         self.error_code = None;
         self.check_idle_session()?;
@@ -192,7 +205,8 @@ impl Link {
             }
             let is_query = kind != StatementKind::NoRows
                 || effect == Effect::None && self.may_return_rows(sql);
-            let error = match send(self.session()?, sql, is_query, &mut f) {
+            let sends_null = self.sends_null;
+            let error = match send(self.session()?, sql, is_query, |rows| f(rows, sends_null)) {
                 Ok(done) => {
                     let in_transaction = self.is_in_transaction();
                     if let (Ok(()), Some(session)) = (&done, &mut self.connection) {
@@ -307,12 +321,12 @@ impl Link {
         self.queries_all && (self.has_settings || !begins_with(sql, &CHANGES))
     }
 
-    /// Like [`Link::run`], for a statement from the user. If it fails to begin a transaction, that transaction counts
-    /// as lost.
+    /// Like [`Link::run_with_server`], for a statement from the user. If it fails to begin a transaction, that
+    /// transaction counts as lost.
     pub(crate) fn run_typed(
         &mut self,
         sql: &str,
-        f: impl FnMut(&mut Rows<'_>) -> Result<(), ShellError>,
+        f: impl FnMut(&mut Rows<'_>, bool) -> Result<(), ShellError>,
     ) -> Result<(), ShellError> {
         // SQLite would ignore it, and a table rebuild would then cascade.
         if self.has_open_transaction()
@@ -324,7 +338,7 @@ impl Link {
                 "PRAGMA foreign_keys has no effect inside a transaction: put it before BEGIN; {LOST}"
             );
         }
-        let done = self.run(sql, f);
+        let done = self.run_with_server(sql, f);
         let begins = matches!(Effect::of(sql), Effect::Begins | Effect::Savepoint(_));
         match done {
             Err(ShellError::Statement(text)) if begins && self.transaction == Transaction::None => {
@@ -377,6 +391,7 @@ impl Link {
         let status = self.pool.cluster().status_at(address);
         self.queries_all = status.is_ok_and(|status| status.is_some());
         self.runs_batches = self.queries_all;
+        self.sends_null = self.queries_all || sends_exact_values(&mut connection);
         if let Err(error) = self.settings.restore(&mut connection) {
             connection.close();
             match attempts.failed(error.into()) {
@@ -469,6 +484,12 @@ impl Link {
         };
         Err(ShellError::Statement(why.to_owned()))
     }
+}
+
+/// Returns whether the server honours [`VFS_PLAIN_NULL`](dq_wire::header::VFS_PLAIN_NULL), which a proxy does if its
+/// leader runs dq. Its effect on a text with a NUL shows that without a table.
+fn sends_exact_values(session: &mut Session) -> bool {
+    (session.query_one::<Vec<u8>>("SELECT char(0)", ())).is_ok_and(|text| text == [0])
 }
 
 /// Sends a statement once, and returns the result of `f`, which gets the rows of a query.

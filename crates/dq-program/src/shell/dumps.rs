@@ -1,17 +1,11 @@
-//! Loads the dumps in the shell's input whole or not at all.
+//! Gives a second attempt to a dump that a node cannot load statement by statement.
 //!
-//! Every statement runs on the node as it comes. A transaction that [begins as dumps do](Attempt::is_atomic) is rolled
-//! back after an error, unless it turns into a script before its first [row](is_dumped_row). Any other goes on.
+//! Every statement runs on the node as it comes. A transaction is also kept while it only creates objects, drops them
+//! and inserts rows. If one of its statements fails for a [`Cause`] that a second attempt may overcome, the rest are held
+//! back up to the COMMIT.
 //!
-//! A transaction is also kept while it only creates objects, drops them and inserts rows. If one of its statements
-//! fails, the rest are held back. At the COMMIT, the error's [`Cause`] decides whether it gets a second attempt.
-//!
-//! For users, this means:
-//!
-//! - A dump with dot commands or other statements, such as `UPDATE`, stays atomic only if it first inserts a row as
-//!   dumps do: with foreign keys off, or with the table's name in double quotes.
-//! - If a dump only creates, drops and inserts, a row may precede its parent. The second attempt checks foreign keys at
-//!   the commit, without actions such as `ON DELETE CASCADE`.
+//! So in such a dump, a row may precede its parent. The second attempt checks foreign keys at the commit, without actions
+//! such as `ON DELETE CASCADE`.
 
 use std::io::{self, BufReader, BufWriter, Seek, Write};
 use std::ops::Range;
@@ -24,7 +18,7 @@ use super::{Next, Shell, ShellError, location};
 use crate::Result;
 use crate::load::{self, FIRST_ORPHAN, Options, Scratch};
 use crate::settings::calls_counter;
-use crate::sql::classify::{Effect, fits_dump, starts, tokens};
+use crate::sql::classify::{Effect, fits_dump, starts};
 use crate::sql::hint;
 use crate::sql::splitter::{Statement, begins_with};
 
@@ -43,12 +37,10 @@ pub(super) struct Attempt {
     /// How many of them have been held back since the failure.
     pub(super) held: usize,
     pub(super) failure: Option<Failure>,
-    is_begin_transaction: bool,
-    starts_with_schema: bool,
-    /// It is a dump, whatever follows.
-    has_rows: bool,
-    /// All of it has been kept, so it can get a second attempt.
-    is_repeatable: bool,
+    /// Whether it begins with `BEGIN TRANSACTION` or with its schema, as dumps do.
+    may_be_dump: bool,
+    /// Whether it only catches the failure of a second attempt, whatever its cause.
+    is_second: bool,
 }
 
 pub(super) struct Failure {
@@ -67,30 +59,22 @@ enum Cause {
 }
 
 impl Attempt {
-    fn new(is_begin_transaction: bool) -> Attempt {
+    fn new(may_be_dump: bool) -> Attempt {
         Attempt {
             kept: Ok(BufWriter::new(SpooledTempFile::new(MEMORY_MAX))),
             count: 0,
             held: 0,
             failure: None,
-            is_begin_transaction,
-            starts_with_schema: false,
-            has_rows: false,
-            is_repeatable: true,
+            may_be_dump,
+            is_second: false,
         }
     }
 
-    /// Returns whether it begins like the dumps of `sqlite3`, Python and DB Browser.
-    fn is_atomic(&self) -> bool {
-        self.is_begin_transaction && self.starts_with_schema
-    }
-
     /// Keeps the next statement. Returns false if that rules out a second attempt.
-    fn keep(&mut self, Statement { sql, line }: &Statement, name: &str, keys_off: bool) -> bool {
-        let fits = self.is_repeatable && !name.is_empty() && fits_dump(sql) && !calls_counter(sql);
-        self.starts_with_schema |= self.count == 1 && !begins_with(sql, &["DELETE", "INSERT"]);
-        let may_be_dump = self.count == 0 || self.is_begin_transaction || self.starts_with_schema;
-        if !fits || !may_be_dump {
+    fn keep(&mut self, Statement { sql, line }: &Statement, name: &str) -> bool {
+        let fits = !name.is_empty() && fits_dump(sql) && !calls_counter(sql);
+        self.may_be_dump |= self.count == 1 && !begins_with(sql, &["DELETE", "INSERT"]);
+        if !fits || self.count > 0 && !self.may_be_dump {
             return false;
         }
         if let Ok(kept) = &mut self.kept
@@ -98,15 +82,14 @@ impl Attempt {
         {
             self.kept = Err(error.into());
         }
-        self.has_rows = self.has_rows || self.is_atomic() && is_dumped_row(sql, keys_off);
         self.count += 1;
         true
     }
 
-    /// Returns the location of its BEGIN, if it begins like a dump.
+    /// Returns the location of its BEGIN.
     pub(super) fn start(&mut self) -> Option<String> {
         let (begin, name) = self.statements().ok()?.next()?.ok()?;
-        self.is_atomic().then(|| location(&name, begin.line))
+        Some(location(&name, begin.line))
     }
 
     /// Returns the statements, each with the name of its input.
@@ -122,14 +105,6 @@ impl Attempt {
     }
 }
 
-/// Tells a dump's INSERT from a migration's: `sqlite3` turns foreign keys off, and other tools quote the table's name.
-fn is_dumped_row(sql: &str, keys_off: bool) -> bool {
-    let mut rest = tokens(sql).skip(2);
-    starts(sql, &["INSERT", "INTO"])
-        && (keys_off || rest.next().is_some_and(|name| name.starts_with('"')))
-        && rest.any(|word| word.eq_ignore_ascii_case("VALUES"))
-}
-
 impl<W: Write> Shell<'_, W> {
     /// Runs the next statement of the input with this name, or holds it back.
     pub(super) fn accept(&mut self, statement: Statement, name: &str) -> io::Result<Next> {
@@ -137,8 +112,7 @@ impl<W: Write> Shell<'_, W> {
         if effect == Effect::Begins && !self.link.is_in_transaction() {
             self.attempt = Some(Attempt::new(starts(sql, &["BEGIN", "TRANSACTION"])));
         }
-        let keys_off = self.link.settings.has_keys_off();
-        let is_kept = (self.attempt.as_mut()).is_some_and(|it| it.keep(&statement, name, keys_off));
+        let is_kept = (self.attempt.as_mut()).is_some_and(|it| it.keep(&statement, name));
         if !is_kept && self.resume_script()? == Next::End {
             return Ok(Next::End);
         }
@@ -155,9 +129,12 @@ impl<W: Write> Shell<'_, W> {
     pub(super) fn fail(&mut self, sql: &str, location: String, text: String) -> io::Result<Next> {
         let hint = hint::of(sql).or_else(|| self.hint_for_code(sql, &text));
         // A parent table or its unique index that does not exist yet has no code of its own.
+        let lacks_parent = ["no such table: main.", "foreign key mismatch"]
+            .iter()
+            .any(|it| text.starts_with(it));
         let may_be_key = self.link.error_code.take().is_some_and(|code| {
             code == CONSTRAINT_FOREIGNKEY
-                || code == ERROR && begins_with(sql, &["DROP", "INSERT"])
+                || code == ERROR && lacks_parent && begins_with(sql, &["DROP", "INSERT"])
                 || code & 0xff == CONSTRAINT && begins_with(sql, &["DROP"])
         });
         let cause = if hint::writes_schema(sql) && self.link.has_open_transaction() {
@@ -174,28 +151,19 @@ impl<W: Write> Shell<'_, W> {
             text,
             cause,
         });
-        let can_wait = attempt.is_atomic() || attempt.count > 0 && cause != Cause::Other;
-        if attempt.is_repeatable && can_wait {
+        if attempt.is_second || attempt.count > 0 && cause != Cause::Other {
             return Ok(Next::Line);
         }
         self.resume_script()
     }
 
-    /// Rules out a second attempt, and reports any failure. A dump is then rolled back, and a script goes on.
+    /// Rules out a second attempt, and reports any failure. If the input goes on, what was held back runs.
     pub(super) fn resume_script(&mut self) -> io::Result<Next> {
-        if let Some(dump) = (self.attempt.as_mut()).filter(|it| it.has_rows && it.failure.is_none())
-        {
-            dump.is_repeatable = false;
-            return Ok(Next::Line);
-        }
         let Some((mut attempt, mut failure)) = self.take_failure() else {
             return Ok(Next::Line);
         };
-        if attempt.has_rows {
-            if failure.cause == Cause::Keys {
-                failure.text = format!("{}: a parent may come later: {KEYS_ADVICE}", failure.text);
-            }
-            return self.abandon(&failure.location, failure.text);
+        if failure.cause == Cause::Keys && attempt.may_be_dump {
+            failure.text = format!("{}: a parent may come later: {KEYS_ADVICE}", failure.text);
         }
         // The rest of such a dump must not be committed without its virtual tables.
         if failure.cause == Cause::Schema {
@@ -232,8 +200,7 @@ impl<W: Write> Shell<'_, W> {
         let (count, end) = (attempt.count, location(name, commit.line));
         if failure.cause == Cause::Keys {
             self.link.suspend_foreign_keys();
-            // This one only catches the first failure.
-            self.attempt.insert(Attempt::new(true)).starts_with_schema = true;
+            self.attempt.insert(Attempt::new(true)).is_second = true;
             let next = self.replay(&mut attempt, 0..count - 1, &failure.location)?;
             let again = match self.take_failure() {
                 None if next == Next::Line => self.check_keys(&end),
@@ -248,7 +215,7 @@ impl<W: Write> Shell<'_, W> {
                 };
             };
             self.link.resume_foreign_keys();
-            if again.cause != Cause::Schema && !attempt.is_atomic() {
+            if again.cause != Cause::Schema && self.bail == Some(false) {
                 return self.replay(&mut attempt, 0..count, &end);
             }
             failure = again;
@@ -323,11 +290,8 @@ impl<W: Write> Shell<'_, W> {
     }
 
     /// Reports a dump's failure, and ends the input, which would expect the data to be there.
-    pub(super) fn abandon(&mut self, location: &str, mut text: String) -> io::Result<Next> {
-        if self.link.is_in_transaction() {
-            self.link.roll_back();
-            text += "; the whole transaction is rolled back";
-        }
+    fn abandon(&mut self, location: &str, text: String) -> io::Result<Next> {
+        let text = self.roll_back(text);
         self.skips_input = true;
         self.conclude(location, Err(ShellError::Statement(text)))
     }

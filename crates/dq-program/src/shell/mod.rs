@@ -30,7 +30,7 @@ use dq_wire::codes::{AUTH, ERROR};
 use dq_wire::rights::REFUSAL_PREFIX;
 use encoding_rs::Encoding;
 
-use self::connection::Link;
+use self::connection::{LOST, Link};
 use self::dumps::Attempt;
 use self::output::plan;
 use self::output::plan::Explained;
@@ -81,7 +81,7 @@ pub(crate) struct Sql {
     /// Also print column names in the list, csv and tabs modes.
     #[arg(long)]
     headers: bool,
-    /// Stop at the first statement that fails.
+    /// Stop at the first error, even on a terminal. Any other input stops there unless it says `.bail off`.
     #[arg(long)]
     bail: bool,
     /// Encoding of files and standard input, such as windows-1252. Default: UTF-8, or that of a byte order mark.
@@ -124,7 +124,12 @@ struct Shell<'s, W> {
     timer: bool,
     /// Whether to print how many rows each statement changes.
     changes: bool,
-    bail: bool,
+    /// Whether an error ends the input, if the user has said so. Otherwise it does unless the input is typed.
+    bail: Option<bool>,
+    /// Whether the input outside files comes from a terminal.
+    reads_terminal: bool,
+    /// Whether a transaction was open when the user entered the running `.read`. A failing file leaves that one open.
+    has_typed_transaction: bool,
     /// Set once a statement has failed.
     failed: bool,
     /// The argument of `.exit`, or 0.
@@ -144,7 +149,8 @@ impl Sql {
     /// Runs all input. The exit code says whether all of it succeeded.
     pub(crate) fn run(&self) -> ExitCode {
         let on_terminal = io::stdout().is_terminal();
-        let interactive = on_terminal && io::stdin().is_terminal() && self.takes_input();
+        let reads_terminal = io::stdin().is_terminal() && self.takes_input();
+        let interactive = on_terminal && reads_terminal;
         let interrupt = connection::SharedInterrupt::default();
         if interactive {
             // Before any other thread starts, so that only one thread receives the signal.
@@ -181,7 +187,8 @@ impl Sql {
         let mut link = Link::new(pool, interrupt);
         link.announces_waits = interactive;
         let mut shell = Shell::new(link, &connect, &self.database, output);
-        (shell.encoding, shell.bail) = (self.encoding, self.bail);
+        (shell.encoding, shell.bail) = (self.encoding, self.bail.then_some(true));
+        shell.reads_terminal = reads_terminal;
         let done = if interactive {
             terminal::run(&mut shell)
         } else {
@@ -253,7 +260,9 @@ impl<'s, W: Write> Shell<'s, W> {
             attempt: None,
             timer: false,
             changes: false,
-            bail: false,
+            bail: None,
+            reads_terminal: false,
+            has_typed_transaction: false,
             failed: false,
             exit_status: 0,
             skips_input: false,
@@ -271,6 +280,9 @@ impl<'s, W: Write> Shell<'s, W> {
         }
         if self.depth == DEPTH_MAX {
             bail!("{name}: .read is nested more than {DEPTH_MAX} deep");
+        }
+        if self.depth == 0 {
+            self.has_typed_transaction = self.link.announces_waits && self.link.is_in_transaction();
         }
         self.depth += 1;
         let done = self.run_text(&name, decode::text(file, self.encoding));
@@ -346,11 +358,6 @@ impl<'s, W: Write> Shell<'s, W> {
                 return Ok(Next::End);
             }
             let done = self.command(line);
-            if let Err(ShellError::Statement(text)) = &done
-                && self.attempt.take().is_some()
-            {
-                return self.abandon(&location(name, number), text.clone());
-            }
             self.skips_input |= done.is_err() && commands::leaves_database(line);
             return self.conclude(&location(name, number), done);
         }
@@ -385,11 +392,13 @@ impl<'s, W: Write> Shell<'s, W> {
         let substitutes = sqlite3_dump::substitute(&statement.sql);
         let done = match substitutes.filter(|_| self.link.is_in_transaction()) {
             Some(all) => all.iter().try_for_each(|it| self.link.run(it, |_| Ok(()))),
-            None => self.link.run_typed(&statement.sql, |rows| match explained {
-                Explained::Plan => output.plan(rows),
-                Explained::Program => output.program(rows),
-                Explained::No => output.rows(rows),
-            }),
+            None => self
+                .link
+                .run_typed(&statement.sql, |rows, sends_null| match explained {
+                    Explained::Plan => output.plan(rows),
+                    Explained::Program => output.program(rows),
+                    Explained::No => output.rows(rows, sends_null),
+                }),
         };
         if self.changes && done.is_ok() {
             self.write_changes()?;
@@ -439,17 +448,34 @@ impl<'s, W: Write> Shell<'s, W> {
         match done {
             Ok(next) => Ok(next),
             Err(ShellError::Output(error)) => Err(error),
-            Err(ShellError::Statement(text)) => {
+            Err(ShellError::Statement(mut text)) => {
+                let is_typed = self.reads_terminal && self.depth == 0;
+                let stops = self.bail.unwrap_or(!is_typed);
+                if stops && !(self.has_typed_transaction && self.depth > 0) {
+                    text = self.roll_back(text);
+                }
                 // Keeps results and errors in order when both go to one terminal.
                 self.output.out.flush()?;
                 complain(location, &text);
                 self.failed = true;
+                // Only the user's own `.bail on` closes the prompt.
+                self.skips_input |= stops && self.bail.is_none();
                 // An interactive user can decide how to continue.
                 let is_stranded = self.link.is_stranded() && !self.link.announces_waits;
-                let ends = self.bail || self.skips_input || is_stranded;
+                let ends = stops || self.skips_input || is_stranded;
                 Ok(if ends { Next::End } else { Next::Line })
             }
         }
+    }
+
+    /// Rolls back the transaction, if there is one, and adds that to the text of the error that has ended it.
+    fn roll_back(&mut self, text: String) -> String {
+        if !self.link.is_in_transaction() {
+            return text;
+        }
+        self.link.roll_back();
+        let cause = text.strip_suffix(&format!("; {LOST}")).unwrap_or(&text);
+        format!("{cause}; the whole transaction is rolled back")
     }
 
     /// Finishes the input. A transaction that is still open is rolled back when the session closes.
@@ -457,6 +483,7 @@ impl<'s, W: Write> Shell<'s, W> {
         let start = self.attempt.as_mut().and_then(Attempt::start);
         self.cut_off()?;
         if self.link.is_in_transaction() {
+            self.link.roll_back();
             let text = "the transaction was not committed, and is rolled back".to_owned();
             self.conclude(start.as_deref().unwrap_or("end of input"), Err(text.into()))?;
         }

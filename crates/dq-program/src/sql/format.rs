@@ -4,11 +4,6 @@ use std::borrow::Cow;
 
 use dq_client::{Rows, ValueRef};
 
-/// Returns whether a value is NULL. Servers send an empty date for it unless configured otherwise.
-pub(crate) fn is_null(value: &ValueRef<'_>) -> bool {
-    matches!(value, ValueRef::Null | ValueRef::Iso8601(b""))
-}
-
 /// Returns a value as SQLite converts it to text.
 pub(crate) fn plain<'v>(value: &ValueRef<'v>) -> Cow<'v, [u8]> {
     match value {

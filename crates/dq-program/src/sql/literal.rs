@@ -5,7 +5,7 @@ use std::borrow::Cow;
 pub(crate) use dq_backup::internals::sqlite_file::{literal, quoted};
 use dq_client::ValueRef;
 
-use super::format::{enclosed, is_null, plain};
+use super::format::{enclosed, plain};
 
 /// SQLite's keywords, which have to be quoted as names.
 const KEYWORDS: &str = " ABORT ACTION ADD AFTER ALL ALTER ALWAYS ANALYZE AND AS ASC ATTACH AUTOINCREMENT BEFORE BEGIN \
@@ -32,7 +32,7 @@ pub(crate) fn name(name: &str) -> String {
 /// Returns a value as an SQL literal.
 pub(crate) fn value<'v>(value: &ValueRef<'v>) -> Cow<'v, [u8]> {
     let text = match value {
-        value if is_null(value) => "NULL".to_owned(),
+        ValueRef::Null => "NULL".to_owned(),
         ValueRef::Float(x) if x.is_infinite() => {
             (if *x > 0.0 { "1e999" } else { "-1e999" }).to_owned()
         }

@@ -18,7 +18,7 @@ use self::sink::Sink;
 use super::ShellError;
 use super::connection::{Activity, SharedInterrupt};
 use crate::lock;
-use crate::sql::format::{is_null, plain, quoted, shown, visible};
+use crate::sql::format::{plain, quoted, shown, visible};
 use crate::sql::literal;
 
 /// The first this many rows determine a table's column widths.
@@ -167,15 +167,18 @@ impl<W: Write> Output<W> {
         Ok(self.out.flush()?)
     }
 
-    /// Writes all rows of a statement.
-    pub(crate) fn rows(&mut self, rows: &mut Rows<'_>) -> Result<(), ShellError> {
+    /// Writes all rows of a statement. Unless the server `sends_null` as such, an empty date stands for it.
+    pub(crate) fn rows(&mut self, rows: &mut Rows<'_>, sends_null: bool) -> Result<(), ShellError> {
         self.begin(rows.columns().iter().map(Column::name));
         while let Some(row) = rows.next()? {
             // Printing rows that have already arrived can take long.
             if lock(&self.interrupt).state == Activity::Interrupted {
                 bail!("interrupted");
             }
-            let values = (0..self.names.len()).map(|index| row.get_ref(index));
+            let values = (0..self.names.len()).map(|index| match row.get_ref(index) {
+                Ok(ValueRef::Iso8601(b"")) if !sends_null => Ok(ValueRef::Null),
+                value => value,
+            });
             let values: Vec<ValueRef<'_>> = values.collect::<dq_client::Result<_>>()?;
             self.row(&values)?;
         }
@@ -245,7 +248,7 @@ impl<W: Write> Output<W> {
             out.write_all(if index > 0 { between } else { b"" })?;
             match self.mode {
                 Mode::Quote => out.write_all(&literal::value(value))?,
-                _ if is_null(value) => out.write_all(self.null.as_bytes())?,
+                _ if *value == ValueRef::Null => out.write_all(self.null.as_bytes())?,
                 Mode::Csv => out.write_all(&quoted(&plain(value), between))?,
                 _ => out.write_all(&plain(value))?,
             }
@@ -274,7 +277,7 @@ impl<W: Write> Output<W> {
             let comma = if index > 0 { "," } else { "" };
             write!(self.out, "{comma}{}:", Text(name))?;
             match value {
-                _ if is_null(value) => write!(self.out, "null")?,
+                ValueRef::Null => write!(self.out, "null")?,
                 ValueRef::Float(x) if x.is_infinite() => {
                     write!(self.out, "{}1e999", if *x < 0.0 { "-" } else { "" })?;
                 }
@@ -308,7 +311,7 @@ impl<W: Write> Output<W> {
     }
 
     fn cell(&self, value: &ValueRef<'_>) -> String {
-        if is_null(value) {
+        if *value == ValueRef::Null {
             self.null.clone()
         } else {
             shown(value)

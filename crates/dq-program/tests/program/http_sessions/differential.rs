@@ -361,7 +361,7 @@ fn random_script(rng: &mut Rng, client: usize, server: &str, file: &Path, databa
         }
     }
     let mut shell = dq_server(["sql", "--server", server, "--database", database]);
-    let (_, output, errors) = shell.args(["-c", &script]).streams();
+    let (_, output, errors) = shell.args([".bail off", &script]).streams();
     assert_eq!(output, printed, "{script}");
     let errors: Vec<&str> = errors.lines().collect();
     let is_same = |(got, want): (&&str, &String)| got.starts_with(want.as_str());

@@ -109,7 +109,9 @@ impl Client {
             Client::Shell => {
                 let mut shell =
                     dq_server(["sql", "--server", server.address(), "--database", DATABASE]);
-                let (_, _, said) = shell.args(["-c", &(all.join(";\n") + ";\n")]).streams();
+                let (_, _, said) = shell
+                    .args([".bail off", &(all.join(";\n") + ";\n")])
+                    .streams();
                 let error = |line| {
                     said.lines()
                         .find(|it| it.starts_with(&format!("-c:{line}:")))

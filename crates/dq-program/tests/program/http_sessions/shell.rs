@@ -16,7 +16,7 @@ fn across_restart(server: &mut Server, before: &str, after: &str) -> String {
     let shell = shell.stdin(Stdio::piped()).stdout(Stdio::piped());
     let mut child = shell.stderr(Stdio::piped()).spawn().expect("it starts");
     let mut input = child.stdin.take().expect("piped");
-    writeln!(input, "{before}; SELECT 1;").expect("it reads");
+    writeln!(input, ".bail off\n{before}; SELECT 1;").expect("it reads");
     let mut output = BufReader::new(child.stdout.take().expect("piped"));
     output.read_line(&mut String::new()).expect("it answers");
     server.stop().expect("it stops");
@@ -84,7 +84,7 @@ fn batched_statements_run_once() {
         DELETE FROM c; DELETE FROM p;
         ROLLBACK; SELECT p FROM c;\n";
     let mut shell = dq_server(["sql", "--server", server.address(), "--database", "app"]);
-    let (_, printed, said) = shell.args(["-c", script]).streams();
+    let (_, printed, said) = shell.args([".bail off", script]).streams();
     assert_eq!(printed, "7\n", "{said}");
     assert_contains!(
         said,
@@ -104,7 +104,7 @@ fn script_continues_after_a_transaction_that_the_node_has_aborted() {
             "BEGIN; INSERT INTO t VALUES (1, 0, 0); SELECT ({ENDLESS}); {rest} COMMIT; SELECT count(*) FROM t"
         );
         let mut shell = dq_server(["sql", "--server", server.address(), "--database", "app"]);
-        let (_, printed, said) = shell.args(["-c", &script]).streams();
+        let (_, printed, said) = shell.args([".bail off", &script]).streams();
         assert_eq!(printed, "0\n", "{said}");
         assert!(said.ends_with("the transaction was lost\n"), "{said}");
     }

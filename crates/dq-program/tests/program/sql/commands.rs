@@ -95,25 +95,25 @@ fn settings_work_as_in_sqlite3() {
 fn shell_switches_databases_and_stops_on_request() {
     let server = testutil::single(&[]);
     let script = "CREATE TABLE first(a);\n.open other\nCREATE TABLE second(a);\n.tables\n\
-                  .bail on\nnothing;\nSELECT 'never';\n";
+                  .bail off\n.bail on\nnothing;\nSELECT 'never';\n";
     let (code, printed, said) = run(&mut shell(&server, "app"), script);
     assert_eq!((code, printed.as_str()), (1, "second\n"), "{said}");
     let lines: Vec<&str> = said.lines().collect();
-    assert!(lines.len() == 1 && said.starts_with("stdin:6: "), "{said}");
+    assert!(lines.len() == 1 && said.starts_with("stdin:7: "), "{said}");
     for (lines, status, why) in [
         (
             "BEGIN;\n.open other\nCOMMIT;",
             1,
-            "stdin:2: a transaction is open",
+            "stdin:3: a transaction is open",
         ),
         (".open --new other", 1, ".open NAME"),
-        (".op other-wal", 1, "stdin:1: "),
+        (".op other-wal", 1, "stdin:2: "),
         (".exit now", 1, "now"),
         (".quit 1", 1, ".quit"),
         (".exit 3", 3, ""),
         (".exit 0", 0, ""),
     ] {
-        let script = format!("{lines}\n.print never\nDROP TABLE first;\n");
+        let script = format!(".bail off\n{lines}\n.print never\nDROP TABLE first;\n");
         let (code, printed, said) = run(&mut shell(&server, "app"), &script);
         assert_eq!((code, printed.as_str()), (status, ""), "{lines}: {said}");
         assert_contains!(said, why);
@@ -177,7 +177,7 @@ fn dump_includes_virtual_table_rows_and_terminates_comments() {
 #[test]
 fn errors_in_a_long_transaction_report_their_lines() {
     let server = testutil::single(&[]);
-    let mut script = "CREATE TABLE t(a UNIQUE);\nBEGIN;\n".to_owned();
+    let mut script = ".bail off\nCREATE TABLE t(a UNIQUE); BEGIN;\n".to_owned();
     for number in 3..=5000 {
         // Two lines are the same as the ones before.
         let value = number - i32::from(number == 777 || number == 4000);

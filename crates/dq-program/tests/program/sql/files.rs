@@ -167,7 +167,10 @@ fn import_rejects_ambiguous_files_and_suggests_an_option() {
     ] {
         fs::write(&file, content).expect("written");
         let import = |option| format!(".import {option} '{}' t", file.display());
-        let script = format!("{}\nSELECT count(*) FROM sqlite_schema;", import(""));
+        let script = format!(
+            ".bail off\n{}\nSELECT count(*) FROM sqlite_schema;",
+            import("")
+        );
         let (code, printed, said) = run(&mut shell(&server, "doubt"), &script);
         assert_eq!((code, printed.as_str()), (1, "0\n"), "{said}");
         assert!(said.contains(reason) && said.contains(option), "{said}");
@@ -193,7 +196,7 @@ fn import_reports_the_line_of_a_rejected_row() {
         let rows: String = (2..1000).map(row).collect();
         fs::write(&file, format!("\n{rows}")).expect("written");
         let script = format!(
-            "CREATE TABLE t(a UNIQUE ON CONFLICT {conflict}, b);\n.import '{}' t\nSELECT count(*) FROM t;\nDROP TABLE t;\n",
+            ".bail off\nCREATE TABLE t(a UNIQUE ON CONFLICT {conflict}, b);\n.import '{}' t\nSELECT count(*) FROM t;\nDROP TABLE t;\n",
             file.display()
         );
         let (code, printed, said) = run(&mut shell(&server, "twice"), &script);
@@ -270,13 +273,13 @@ fn sql_files_are_read_in_any_saved_form() {
 #[test]
 fn seed_script_keeps_its_counters_and_foreign_keys() {
     let server = testutil::single(&[]);
-    let script = "CREATE TABLE p (id INTEGER PRIMARY KEY); INSERT INTO p VALUES(5);
+    let script = ".bail off\nCREATE TABLE p (id INTEGER PRIMARY KEY); INSERT INTO p VALUES(5);
         BEGIN TRANSACTION; CREATE TABLE a (p); INSERT INTO a VALUES(last_insert_rowid()); COMMIT;
         BEGIN; CREATE TABLE b (p REFERENCES p); INSERT INTO b VALUES(7); INSERT INTO b VALUES(5), (5); COMMIT;
         SELECT p, changes(), last_insert_rowid() FROM a;";
     let (code, printed, said) = run(&mut shell(&server, "seed"), script);
     assert_eq!((code, printed.as_str()), (1, "5|2|2\n"));
-    assert_contains!(said, "stdin:3: FOREIGN KEY");
+    assert_contains!(said, "stdin:4: FOREIGN KEY");
 }
 
 #[test]
@@ -299,7 +302,7 @@ fn failed_import_keeps_the_transaction_or_reports_its_loss() {
     // Returns the messages of a script, and the rows of `mark` that it has committed.
     let play = |database: &str, column: &str, script: &str| {
         let script = format!(
-            "PRAGMA foreign_keys = ON;\nCREATE TABLE mark (m PRIMARY KEY);\nCREATE TABLE t (a INTEGER {column});\n{script}"
+            ".bail off\nPRAGMA foreign_keys = ON; CREATE TABLE mark (m PRIMARY KEY);\nCREATE TABLE t (a INTEGER {column});\n{script}"
         );
         let (code, _, said) = run(shell(&server, database).current_dir(&dir), &script);
         assert_eq!(code, 1, "{said}");

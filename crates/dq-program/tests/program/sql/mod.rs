@@ -93,12 +93,12 @@ fn the_same_is_printed(kind: Kind) {
     assert_eq!(got, (0, want.1, String::new()));
 
     // The error names the line of a failed statement, and the others run.
-    let script = "SELECT 1;\n.nothing\nSELECT 2,\n nope; SELECT 3;\n\nINSERT INTO item VALUES (1);";
+    let script = ".bail off\nSELECT 1;\n.nothing\nSELECT 2,\n nope; SELECT 3;\n\nINSERT INTO item VALUES (1);";
     let (code, printed, said) = run(&mut shell(&server, "same"), script);
     assert_eq!((code, printed.as_str()), (1, "1\n3\n"));
     let locations = said.lines().filter_map(|line| line.split(": ").next());
     let locations: Vec<&str> = locations.collect();
-    assert_eq!(locations, ["stdin:2", "stdin:3", "stdin:6"], "{said}");
+    assert_eq!(locations, ["stdin:3", "stdin:4", "stdin:7"], "{said}");
     assert_contains!(said, "no such column: nope");
     let once = ["--bail", "-c", "BEGIN; DELETE FROM item; x; SELECT 1"];
     let (code, printed, said) = run(shell(&server, "same").args(once), "");
@@ -109,20 +109,157 @@ fn the_same_is_printed(kind: Kind) {
 }
 
 #[test]
+fn script_stops_at_its_first_error() {
+    let (server, dir) = (single(&[]), tempfile::tempdir().expect("a directory"));
+    let pool = pool([&server], "app");
+    pool.run("CREATE TABLE t AS SELECT 7 a");
+    let script = "BEGIN;\nDELETE FROM t;\nSELECT nope;\nCOMMIT;\nDROP TABLE t;\n";
+    std::fs::write(dir.path().join("x.sql"), script).expect("written");
+    let said = "no such column: nope; the whole transaction is rolled back\n";
+    for (arguments, input, want) in [
+        (&[][..], script, format!("stdin:3: {said}")),
+        (&[script, "DROP TABLE t"], "", format!("-c:3: {said}")),
+        (
+            &["-f", "x.sql", "-f", "x.sql"],
+            "",
+            format!("x.sql:3: {said}"),
+        ),
+        (
+            &[],
+            ".read x.sql\nDROP TABLE t;\n",
+            format!("x.sql:3: {said}"),
+        ),
+        (
+            &[".no", "DROP TABLE t"],
+            "",
+            "-c:1: unknown command .no: see .help\n".to_owned(),
+        ),
+    ] {
+        let got = run(
+            shell(&server, "app").current_dir(&dir).args(arguments),
+            input,
+        );
+        assert_eq!(got, (1, String::new(), want));
+        assert_eq!(pool.number("SELECT a FROM t"), 7);
+    }
+}
+
+#[test]
+#[ignore = "needs script"]
+fn error_at_the_prompt_ends_only_a_file() {
+    needs!("script");
+    let (server, dir) = (single(&[]), tempfile::tempdir().expect("a directory"));
+    let pool = pool([&server], "app");
+    pool.run("CREATE TABLE t (a)");
+    let fails = "INSERT INTO t VALUES (1);\nnope;\nINSERT INTO t VALUES (100);\n";
+    std::fs::write(dir.path().join("bare.sql"), fails).expect("written");
+    std::fs::write(
+        dir.path().join("whole.sql"),
+        format!("BEGIN;\n{fails}COMMIT;\n"),
+    )
+    .expect("written");
+    let program = Kind::Dq.program().expect("it is built");
+    let shell = format!(
+        "{} sql --server {} --database app",
+        program.display(),
+        server.address()
+    );
+    let mut command = Command::new("script");
+    command.args(["-qec", &shell, "/dev/null"]);
+    command
+        .env("TERM", "xterm")
+        .env("HOME", dir.path())
+        .current_dir(&dir);
+    for (typed, sum) in [
+        ("BEGIN; nope; INSERT INTO t VALUES (2); COMMIT;", 2),
+        (".read whole.sql\nINSERT INTO t VALUES (2);", 2),
+        // A transaction that was typed is the user's to end.
+        (
+            "BEGIN;\n.read bare.sql\nINSERT INTO t VALUES (2); COMMIT;",
+            3,
+        ),
+    ] {
+        let (code, printed, _) = run(&mut command, &format!("{typed}\n.quit\n"));
+        assert_eq!(
+            (code, pool.number("SELECT sum(a) FROM t")),
+            (0, sum),
+            "{printed}"
+        );
+        pool.run("DELETE FROM t");
+    }
+}
+
+/// Returns what the shell prints for these values of a date column.
+fn printed_dates(address: &str, values: &str) -> String {
+    let sql = format!(
+        "CREATE TABLE day (a DATETIME); INSERT INTO day VALUES {values}; SELECT a FROM day"
+    );
+    dq_server([
+        "sql",
+        "--server",
+        address,
+        "--database",
+        "app",
+        "--mode=quote",
+        &sql,
+    ])
+    .succeeds()
+}
+
+#[test]
+fn declared_types_do_not_change_what_is_printed() {
+    let server = single(&[]);
+    let pool = pool([&server], "app");
+    pool.run("CREATE TABLE plain (a, b, c, d); CREATE TABLE t (a DATETIME, b DATE, c TIMESTAMP, d BOOLEAN)");
+    for value in [
+        "''",
+        "NULL",
+        "'soon'",
+        "'2026-01-02T03:04:05Z'",
+        "0",
+        "-7",
+        "1.5",
+        "x''",
+    ] {
+        let row = format!("VALUES ({value}, {value}, {value}, {value})");
+        pool.run(&format!("INSERT INTO plain {row}; INSERT INTO t {row}"));
+    }
+    for mode in ["list", "csv", "json", "quote", "insert", "line", "table"] {
+        let [typed, plain] = ["t", "plain"].map(|table| {
+            let query = format!("SELECT * FROM {table}");
+            shell(&server, "app")
+                .args(["--mode", mode, ".nullvalue ?", &query])
+                .succeeds()
+        });
+        assert_eq!(typed, plain, "{mode}");
+    }
+    let proxy = testutil::proxy([&server]);
+    assert_eq!(printed_dates(proxy.address(), "(''), (NULL)"), "''\nNULL\n");
+}
+
+#[test]
+#[ignore = "needs C dqlite"]
+fn null_date_of_c_dqlite_is_printed_as_null() {
+    let server = or_return!(testutil::node(Kind::C));
+    assert_eq!(printed_dates(server.address(), "(NULL)"), "NULL\n");
+}
+
+#[test]
 fn transaction_is_skipped_if_begin_fails() {
     let server = single(&[]);
     let pool = pool([&server], "busy");
     pool.run("CREATE TABLE t (a)");
     let mut session = pool.get().expect("a session");
     let writer = session.begin(TxMode::Immediate).expect("it is free");
-    let script = "BEGIN IMMEDIATE;\nINSERT INTO t VALUES (1);\nCOMMIT;\nSELECT count(*) FROM t;";
+    let script =
+        ".bail off\nBEGIN IMMEDIATE;\nINSERT INTO t VALUES (1);\nCOMMIT;\nSELECT count(*) FROM t;";
     let (code, printed, said) = run(&mut shell(&server, "busy"), script);
     assert_eq!((code, printed.as_str()), (1, "0\n"), "{said}");
     let said: Vec<&str> = said.lines().collect();
     let begins = [
-        "stdin:1: database is locked",
-        "stdin:2: the transaction is lost",
-        "stdin:3: nothing was committed",
+        "stdin:2: database is locked",
+        "stdin:3: the transaction is lost",
+        "stdin:4: nothing was committed",
     ];
     for (line, begin) in begins.iter().enumerate() {
         assert!(said[line].starts_with(begin), "{said:?}");
@@ -151,7 +288,7 @@ fn dump_and_import_preserve_everything() {
     std::fs::write(&csv, "id,\"the name\"\n1,\"a\nb\"\n2,c\n").expect("written");
     let file = csv.display();
     let script = format!(
-        ".import '{file}' new\n.import --skip 1 '{file}' new\nSELECT count(*), max(id) FROM new;\n\
+        ".bail off\n.import '{file}' new\n.import --skip 1 '{file}' new\nSELECT count(*), max(id) FROM new;\n\
          CREATE TABLE three(a, b, c);\n.import '{file}' three\nSELECT count(*) FROM three;\n"
     );
     let (code, printed, said) = run(&mut shell(&server, "first"), &script);
@@ -201,7 +338,7 @@ fn shell_follows_the_leader_only_between_transactions() {
         writeln!(input, "{sql}").expect("it reads");
         output.next().expect("it answers").expect("it is text")
     };
-    let first = ask("CREATE TABLE t (a); INSERT INTO t VALUES (1) RETURNING a;");
+    let first = ask(".bail off\nCREATE TABLE t (a); INSERT INTO t VALUES (1) RETURNING a;");
     assert_eq!(first, "1");
     lead("2");
     assert_eq!(ask("INSERT INTO t VALUES (2) RETURNING a;"), "2");
@@ -215,7 +352,7 @@ fn shell_follows_the_leader_only_between_transactions() {
     let ended = child.wait_with_output().expect("it ends");
     let said = String::from_utf8_lossy(&ended.stderr);
     assert_eq!(ended.status.code(), Some(1));
-    for line in ["stdin:4: ", "stdin:5: ", "stdin:6: nothing was committed"] {
+    for line in ["stdin:5: ", "stdin:6: ", "stdin:7: nothing was committed"] {
         let is_there = said.lines().any(|found| found.starts_with(line));
         assert!(is_there, "{line}: {said}");
     }
@@ -239,7 +376,7 @@ fn busy_error_ends_the_transaction_of_a_file_read_at_the_prompt() {
     let mut command = Command::new("script");
     command.args(["-qec", &shell, "/dev/null"]);
     command.env("TERM", "xterm").env("HOME", dir.path());
-    let (_, printed, _) = run(command.current_dir(&dir), ".read x.sql\n.quit\n");
+    let (_, printed, _) = run(command.current_dir(&dir), ".bail off\n.read x.sql\n.quit\n");
     assert_contains!(printed, "is locked", "x.sql:3: nothing was committed");
     let pasted = "BEGIN; INSERT INTO t VALUES (1); COMMIT;\n.quit\n";
     assert_contains!(run(&mut command, pasted).1, "nothing was committed");
@@ -271,9 +408,9 @@ fn busy_import_ends_the_transaction_of_a_script() {
     holder.execute("BEGIN IMMEDIATE", ()).expect("begun");
     let dir = tempfile::tempdir().expect("a directory");
     std::fs::write(dir.path().join("new.csv"), "1\n").expect("written");
-    let script = "BEGIN;\n.import --csv new.csv t\nCOMMIT;\n";
+    let script = ".bail off\nBEGIN;\n.import --csv new.csv t\nCOMMIT;\n";
     let (_, _, said) = run(shell(&server, "app").current_dir(&dir), script);
-    assert_contains!(said, "is locked", "stdin:3: nothing was committed");
+    assert_contains!(said, "is locked", "stdin:4: nothing was committed");
 }
 
 #[test]
@@ -302,13 +439,12 @@ fn multiline_statement_prompts_for_each_line() {
 fn hints_name_a_missing_database_and_a_forbidden_statement() {
     let server = single(&[]);
     pool([&server], "app").run("CREATE TABLE t (a)");
-    let script =
-        "SELECT * FROM u;\nATTACH 'x' AS x;\n.open ap\nCREAT; SELECT * FROM t;\nDELETE FROM t;\n";
-    let errors = "stdin:1: no such table: u\n\
-                  stdin:2: not authorized (code 23); dq does not allow this statement\n\
-                  stdin:4: near \"CREAT\": syntax error\n\
-                  stdin:4: no such table: t; database \"ap\" is empty or does not exist\n\
-                  stdin:5: no such table: t\n";
+    let script = ".bail off\nSELECT * FROM u;\nATTACH 'x' AS x;\n.open ap\nCREAT; SELECT * FROM t;\nDELETE FROM t;\n";
+    let errors = "stdin:2: no such table: u\n\
+                  stdin:3: not authorized (code 23); dq does not allow this statement\n\
+                  stdin:5: near \"CREAT\": syntax error\n\
+                  stdin:5: no such table: t; database \"ap\" is empty or does not exist\n\
+                  stdin:6: no such table: t\n";
     assert_eq!(run(&mut shell(&server, "app"), script).2, errors);
 }
 

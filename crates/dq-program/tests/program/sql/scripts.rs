@@ -39,8 +39,9 @@ fn check_scripts(label: &str, mut spell: impl FnMut(&str) -> String) {
             fs::write(dir.path().join(name), sql).expect("written");
             dir.path().join(name)
         };
-        for way in ["shell", "http", "import"] {
-            if way == "import" && before.is_some() {
+        for way in ["shell", "lenient", "http", "import"] {
+            let goes_on = field("-- bail off: ");
+            if way == "import" && before.is_some() || way == "lenient" && goes_on.is_none() {
                 continue;
             }
             // A deleted database keeps its encoding until the node has seen its last connection close.
@@ -48,8 +49,11 @@ fn check_scripts(label: &str, mut spell: impl FnMut(&str) -> String) {
             let database = pool([&server], &name);
             before.map(|sql| database.run(sql));
             let (succeeds, said) = match way {
-                "shell" => {
+                "shell" | "lenient" => {
                     let mut shell = shell(&server, &name);
+                    if way == "lenient" {
+                        shell.arg("-f").arg(write("lenient", ".bail off\n"));
+                    }
                     for (number, part) in parts.iter().enumerate() {
                         shell.arg("-f").arg(write(&number.to_string(), part));
                     }
@@ -65,9 +69,12 @@ fn check_scripts(label: &str, mut spell: impl FnMut(&str) -> String) {
             };
             let database = pool([&server], &name);
             let got = if succeeds { "ok" } else { "fails" }.to_owned() + &content(&database);
-            let want = field("-- load: ")
-                .filter(|_| way != "shell")
-                .or(field("-- gives: "));
+            let want = match way {
+                "shell" => None,
+                "lenient" => goes_on,
+                _ => field("-- load: "),
+            };
+            let want = want.or(field("-- gives: "));
             assert_eq!(
                 Some(&*got),
                 want,
@@ -238,10 +245,8 @@ fn edited_dump_is_rolled_back_where_it_fails() {
     };
     let keys_off = "PRAGMA foreign_keys=OFF;";
     let (said, left) = run(keys_off, "INSERT INTO c VALUES(1);\n.read absent");
-    // The end of the input would be too late at the prompt.
     assert_contains!(said, "-c:3: absent", "the whole transaction is rolled back");
     assert_eq!(left, "");
-    assert_eq!(run("", ".read absent").1, " c()");
 
     let child_first = r#"INSERT INTO "c" VALUES(1); CREATE TABLE p(a PRIMARY KEY); INSERT INTO "p" VALUES(2); UPDATE p SET a = 1;"#;
     assert_contains!(run("", child_first).0, keys_off);

@@ -4,6 +4,7 @@
 --   before:    SQL that prepares the database.
 --   next file  The shell gets the rest as another file.
 --   gives:     Whether the script succeeds, and each table with its rows.
+--   bail off:  The same after `.bail off`.
 --   load:      The same for `import` and /db/load, if it differs. They are atomic, and begin with foreign keys off.
 
 -- # A dump of sqlite3, with an orphan
@@ -185,50 +186,53 @@ BEGIN TRANSACTION; DROP TABLE p; CREATE TABLE p(id INTEGER PRIMARY KEY); INSERT 
 BEGIN TRANSACTION; INSERT INTO "c" VALUES(1); INSERT INTO "p" VALUES(1); COMMIT;
 -- gives: ok c(1 5) p(1 5)
 
--- # Rows alone go on after an error
+-- # Rows alone, with a duplicate
 -- before: CREATE TABLE p(id INTEGER PRIMARY KEY); CREATE TABLE c(p REFERENCES p); INSERT INTO "p" VALUES(5); INSERT INTO "c" VALUES(5);
 BEGIN TRANSACTION; INSERT INTO "p" VALUES(5); INSERT INTO "p" VALUES(1); COMMIT;
--- gives: fails c(5) p(1 5)
--- load: fails c(5) p(5)
+-- gives: fails c(5) p(5)
+-- bail off: fails c(5) p(1 5)
 
--- # BEGIN goes on after an orphan
+-- # BEGIN and an orphan
 BEGIN; CREATE TABLE p(id INTEGER PRIMARY KEY); CREATE TABLE c(p REFERENCES p);
 INSERT INTO "p" VALUES(1); INSERT INTO "c" VALUES(11); INSERT INTO "c" VALUES(1); COMMIT;
--- gives: fails c(1) p(1)
+-- gives: fails
+-- bail off: fails c(1) p(1)
 -- load: ok c(1 11) p(1)
 
--- # BEGIN goes on after an existing table
+-- # BEGIN and an existing table
 -- before: CREATE TABLE p(id INTEGER PRIMARY KEY);
 BEGIN; CREATE TABLE p(id INTEGER PRIMARY KEY); CREATE TABLE c(p REFERENCES p); COMMIT;
--- gives: fails c() p()
--- load: fails p()
+-- gives: fails p()
+-- bail off: fails c() p()
 
--- # BEGIN TRANSACTION does not
+-- # The same with BEGIN TRANSACTION
 -- before: CREATE TABLE p(id INTEGER PRIMARY KEY);
 BEGIN TRANSACTION; CREATE TABLE p(id INTEGER PRIMARY KEY); CREATE TABLE c(p REFERENCES p); COMMIT; INSERT INTO "p" VALUES(1);
 -- gives: fails p()
+-- bail off: fails c() p(1)
 
--- # A migration goes on, and runs each statement once
+-- # A migration that goes on runs each statement once
 BEGIN TRANSACTION; CREATE TABLE t(a NOT NULL); INSERT INTO t VALUES(1); INSERT INTO t VALUES(NULL);
 INSERT INTO t VALUES(2); INSERT INTO t VALUES(3); UPDATE t SET a = a * 10; COMMIT;
--- gives: fails t(10 20 30)
--- load: fails
+-- gives: fails
+-- bail off: fails t(10 20 30)
 
 -- # A migration adds a column that exists
 BEGIN TRANSACTION; CREATE TABLE t(a, b); ALTER TABLE t ADD b; ALTER TABLE t ADD c; INSERT INTO "t" VALUES(1, 2, 3); COMMIT;
--- gives: fails t(1,2,3)
--- load: fails
+-- gives: fails
+-- bail off: fails t(1,2,3)
 
 -- # A script rolls back its own errors
 BEGIN TRANSACTION; CREATE TABLE t(a UNIQUE); SAVEPOINT s; INSERT INTO t VALUES(1), (1); ROLLBACK TO s; COMMIT;
 BEGIN TRANSACTION; CREATE TABLE u(a UNIQUE); INSERT INTO u VALUES(1), (1); ROLLBACK; CREATE TABLE later(a);
--- gives: fails later() t()
--- load: fails
+-- gives: fails
+-- bail off: fails later() t()
 
--- # A migration goes on after an orphan
+-- # A migration with an orphan
 BEGIN; CREATE TABLE p(id INTEGER PRIMARY KEY); CREATE TABLE c(p REFERENCES p); CREATE TABLE t(a);
 INSERT INTO "t" VALUES(1); INSERT INTO "c" VALUES(1); INSERT INTO "t" VALUES(2); UPDATE t SET a = a * 10; COMMIT;
--- gives: fails c() p() t(10 20)
+-- gives: fails
+-- bail off: fails c() p() t(10 20)
 -- load: ok c(1) p() t(10 20)
 
 -- # A dump with an UPDATE, loaded twice
@@ -247,18 +251,25 @@ CREATE TABLE p(id INTEGER PRIMARY KEY); INSERT INTO "p" VALUES(1); SELECT 1; COM
 -- gives: fails
 -- load: ok c(1) p(1)
 
--- # A script goes on after the end of a dump
+-- # A script after the end of a dump
 BEGIN TRANSACTION; CREATE TABLE gone(a); INSERT INTO "gone" VALUES(1); ROLLBACK; DROP TABLE gone;
 BEGIN TRANSACTION; CREATE TABLE t(a); UPDATE t SET a = 2; COMMIT; DROP TABLE gone;
 BEGIN TRANSACTION; UPDATE t SET a = 3; DROP TABLE gone; INSERT INTO "t" VALUES(1); COMMIT;
--- gives: fails t(1)
--- load: fails
+-- gives: fails
+-- bail off: fails t(1)
 
 -- # A table is rebuilt
 -- before: CREATE TABLE p(id INTEGER PRIMARY KEY); CREATE TABLE c(p REFERENCES p); INSERT INTO "p" VALUES(5); INSERT INTO "c" VALUES(5);
 PRAGMA foreign_keys=OFF; BEGIN TRANSACTION; CREATE TABLE n(id INTEGER PRIMARY KEY, a);
 INSERT INTO n SELECT id, 0 FROM p; DROP TABLE p; ALTER TABLE n RENAME TO p; COMMIT;
 -- gives: ok c(5) p(5,0)
+
+-- # A rebuild whose copy fails
+-- before: CREATE TABLE t(id INTEGER PRIMARY KEY, name); INSERT INTO t VALUES(1, 2);
+BEGIN; CREATE TABLE n(id INTEGER PRIMARY KEY, name NOT NULL); INSERT INTO n SELECT id, nmae FROM t;
+DROP TABLE t; ALTER TABLE n RENAME TO t; COMMIT;
+-- gives: fails t(1,2)
+-- bail off: fails t()
 
 -- # Savepoints
 PRAGMA foreign_keys=OFF; BEGIN TRANSACTION; CREATE TABLE p(id INTEGER PRIMARY KEY); INSERT INTO p VALUES(7);
@@ -316,7 +327,8 @@ CREATE TABLE t AS SELECT * FROM pragma_auto_vacuum, pragma_user_version;
 
 -- # Tuning for a file
 PRAGMA journal_mode=WAL; PRAGMA synchronous=OFF; CREATE TABLE p(id INTEGER PRIMARY KEY); INSERT INTO "p" VALUES(1);
--- gives: fails p(1)
+-- gives: fails
+-- bail off: fails p(1)
 -- load: ok p(1)
 
 -- # Queries and maintenance

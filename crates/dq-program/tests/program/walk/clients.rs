@@ -39,6 +39,7 @@ impl Client {
                 .stdout(Stdio::piped())
                 .starts(),
         );
+        writeln!(shell.0.stdin.as_mut().expect("piped"), ".bail off").expect("it runs");
         let mut lines = BufReader::new(shell.0.stdout.take().expect("piped")).lines();
         let execute = Box::new(move |sql: &str| {
             let input = shell.0.stdin.as_mut().expect("piped");
