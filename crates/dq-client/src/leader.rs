@@ -118,7 +118,7 @@ enum Probed {
     Follows(Leader),
     /// It names no leader, but these members may.
     Leaderless(Vec<String>),
-    Foreign,
+    Foreign(Obstacle),
 }
 
 impl Connector {
@@ -256,7 +256,7 @@ impl Discovery {
             let now = Instant::now();
             let is_revoked = (state.search.as_ref()).is_some_and(|it| it.is_revoked_since(began));
             if now >= deadline || is_cancelled() || is_revoked {
-                return Err(state.no_leader(&self.config));
+                return Err(state.no_leader(&self.config, &self.roster));
             }
             match state.leader.clone() {
                 None => rounds_from = now,
@@ -403,7 +403,7 @@ impl Discovery {
                 responds("knows no leader").with_obstacle(Some(Obstacle::KnowsNoLeader)),
                 members,
             ),
-            Ok(Probed::Foreign) => (responds(FOREIGN), Vec::new()),
+            Ok(Probed::Foreign(it)) => (responds(FOREIGN).with_obstacle(Some(it)), Vec::new()),
             Err(error) => (error, Vec::new()),
         };
         log::debug!("{address}: {error}");
@@ -425,8 +425,10 @@ impl Discovery {
         let contact = match receive_leader(&mut conn)? {
             Some(leader) if leader.address == address => Contact::Leader,
             Some(_) if config.read_only => Contact::Follower,
+            // A proxy that has not reached its cluster yet looks like a new one.
+            None if greeting.is_new() => return Ok(Probed::Leaderless(Vec::new())),
             _ if !(self.roster).admit(config, address, &greeting, Contact::Passing) => {
-                return Ok(Probed::Foreign);
+                return Ok(Probed::Foreign(self.roster.obstacle(&greeting)));
             }
             Some(leader) => return Ok(Probed::Follows(leader)),
             None => {
@@ -442,7 +444,7 @@ impl Discovery {
         let round_trip = asked.elapsed().min(greeted);
         greeting.is_c = !conn.has_exact_refusals;
         if !self.roster.admit(config, address, &greeting, contact) {
-            return Ok(Probed::Foreign);
+            return Ok(Probed::Foreign(self.roster.obstacle(&greeting)));
         }
         let conn = Box::new(conn);
         Ok(Probed::Leads { conn, round_trip })
@@ -502,7 +504,7 @@ impl State {
         }
     }
 
-    fn no_leader(&self, config: &Config) -> Error {
+    fn no_leader(&self, config: &Config, roster: &Roster) -> Error {
         // A tunnel resolves names by itself, if they are host names at all.
         let trouble = |at: &str| config.names.trouble(at).filter(|_| config.tunnel.is_none());
         let Some(search) = &self.search else {
@@ -528,15 +530,25 @@ impl State {
             return Error::new(ErrorKind::NoLeader, "the node store is empty");
         }
         let errors = || search.errors.values().map(|(error, _)| error);
-        let has_response = errors().any(|it| it.kind() == ErrorKind::NoLeader);
+        let responses = || errors().filter(|it| it.kind() == ErrorKind::NoLeader);
+        let has_response = responses().next().is_some();
         let cause = if errors().any(Error::is_tls) && !has_response {
             "cannot connect with TLS"
         } else {
             "no leader"
         };
         let lines = Vec::from_iter(lines.into_values()).join("; ");
-        let obstacle = errors().filter_map(Error::obstacle).max();
-        Error::new(ErrorKind::NoLeader, format!("{cause}: {lines}")).with_obstacle(obstacle)
+        // While one of its own members responds, the client only has to wait.
+        let is_among_strangers =
+            has_response && responses().all(|it| it.obstacle().is_some_and(Obstacle::is_foreign));
+        let obstacles = errors().filter_map(Error::obstacle);
+        let obstacle = (obstacles.filter(|it| is_among_strangers || !it.is_foreign())).max();
+        let advice = if is_among_strangers {
+            roster.advice()
+        } else {
+            ""
+        };
+        Error::new(ErrorKind::NoLeader, format!("{cause}: {lines}{advice}")).with_obstacle(obstacle)
     }
 }
 

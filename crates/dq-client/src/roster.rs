@@ -3,19 +3,18 @@
 //! An address says little, since it can pass to another cluster once its member has been removed. So every new
 //! connection begins with a [`Greeting`], which the roster has to [admit](Roster::admit).
 //!
-//! A node's clients never leave its cluster. For other clients, the cluster is the one that has served them. They cannot
-//! tell a rebuilt or recovered cluster from a foreign one by looking at it, so they ask all known addresses, and admit it
-//! only if their own has vanished. `proto-spec/identity.md` has the rules.
+//! A node's clients never leave its cluster. For other clients, the cluster is the one that has served them, and they
+//! follow it through a recovery. A recovered node may also be a test copy, so they first ask all known addresses whether
+//! the original is still running. `proto-spec/identity.md` has the rules.
 
 mod absence;
 mod choice;
 
 use std::any::Any;
 use std::collections::BTreeSet;
-use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, mpsc};
 use std::time::{Duration, Instant};
-use std::{fmt, fs, io};
+use std::{fmt, io};
 
 use dq_wire::header::{identity_succeeds, is_identity};
 use dq_wire::{Request, Response, Role};
@@ -26,10 +25,10 @@ use crate::config::Config;
 use crate::conn::Conn;
 use crate::error::{Error, ErrorKind, Result};
 use crate::leader::deadline;
-use crate::lock;
 use crate::names::OldAddresses;
 use crate::signals::spawn;
 use crate::store::{MemStore, Member, NodeStore};
+use crate::{Obstacle, lock};
 
 /// The high and low 64 bits of a cluster's identity.
 pub type Identity = [u64; 2];
@@ -40,8 +39,8 @@ const NO_IDENTITY: Identity = [0x6471 << 48, 0];
 /// The pause between two surveys. A search meets the same foreign node in each of its rounds.
 const SURVEY_INTERVAL: Duration = Duration::from_millis(250);
 
-/// How long a survey waits after a recovery. The lost machines are silent, and every new child process has to ask them.
-const RECOVERY_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long a survey waits. After a recovery, the lost machines are silent, and every new child process has to ask them.
+const SURVEY_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// How often the members are checked for lookups that are due.
 const LOOK_AHEAD_INTERVAL: Duration = Duration::from_millis(250);
@@ -88,19 +87,14 @@ struct State {
     from_leader: Vec<Member>,
     /// The members according to another node, since then. It may have been removed, so it cannot overrule the leader.
     from_follower: Vec<Member>,
-    /// The addresses that the client was started with, and the most of them that the cluster has ever listed.
+    /// The addresses that the client was started with.
     seeds: Vec<Member>,
-    seeds_listed: usize,
     /// When the cluster last served a new connection. Before the first time, the members are only places to search.
     served: Option<Instant>,
     /// The servers that may take the cluster's place, according to a survey since then.
     successors: Vec<Greeting>,
     /// Set while every survey finds the cluster gone, and another that could take its place.
     absence: Option<Absence>,
-    /// Set once another cluster has taken the first one's place.
-    has_moved: bool,
-    /// The file in which the parent process describes its cluster after such a move.
-    parents_file: Option<PathBuf>,
     /// When a server last listed the members.
     refreshed: Option<Instant>,
     /// When the members were last passed to [`Names::look_ahead`](crate::Names::look_ahead), unless they have changed since.
@@ -200,7 +194,7 @@ impl Greeting {
     }
 
     /// A new cluster gets its identity only with its first write or its second member.
-    fn is_new(&self) -> bool {
+    pub(crate) fn is_new(&self) -> bool {
         self.identity.is_none() && self.members.len() == 1 && !self.is_c
     }
 
@@ -216,15 +210,17 @@ impl Greeting {
         }
     }
 
-    /// Returns whether its cluster may have come from `former`, by a recovery or, without identities, by changing members.
-    fn succeeds(&self, former: Option<Identity>) -> bool {
-        let is_later = |identity| identity_succeeds(identity, former.unwrap_or(NO_IDENTITY));
-        self.identity.map_or(former.is_none(), is_later)
-    }
-
     fn is_recovery_of(&self, former: Option<Identity>) -> bool {
-        self.identity.is_some() && self.succeeds(former)
+        (self.identity).is_some_and(|it| identity_succeeds(it, former.unwrap_or(NO_IDENTITY)))
     }
+}
+
+/// How well a server has shown that its cluster is the client's own in a later form.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Claim {
+    Strong,
+    /// All members may have been replaced while the client was idle. It may also be a stranger.
+    Weak,
 }
 
 impl Roster {
@@ -269,12 +265,12 @@ impl Roster {
         Ok(all.filter(|it| seen.insert(it.clone())).collect())
     }
 
-    /// Describes the cluster, if there is one yet, for [`Roster::inherit`], as `IDENTITY;SEEDS_LISTED;ID=ADDRESS;…`.
+    /// Describes the cluster, if there is one yet, for [`Roster::inherit`], as `IDENTITY;ID=ADDRESS;…`.
     pub fn identity_text(&self) -> String {
         let ([high, low], state) = (self.identity().unwrap_or_default(), self.state());
         let entry = |it: &Member| format!(";{}={}", it.id, it.address);
         let members = String::from_iter(state.latest().iter().map(entry));
-        let text = |_| format!("{high:016x}{low:016x};{}{members}", state.seeds_listed);
+        let text = |_| format!("{high:016x}{low:016x}{members}");
         state.served.map(text).unwrap_or_default()
     }
 
@@ -285,25 +281,12 @@ impl Roster {
         let is_given = |it: &Member| given.iter().any(|other| other.address == it.address);
         if let Some(cluster) = Greeting::parse(text).filter(|it| it.members.iter().all(is_given)) {
             let mut state = self.state();
-            let mut numbers = text.split(';').skip(1).flat_map(str::parse);
-            (state.identity, state.seeds_listed) = (cluster.identity, numbers.next().unwrap_or(0));
+            state.identity = cluster.identity;
             (state.from_leader, state.served) = (cluster.members, Some(Instant::now()));
         }
     }
 
-    /// After [`Roster::inherit`], also admits the cluster whose [`Roster::identity_text`] the parent process writes to this
-    /// file once it [has moved](Roster::has_moved). A short process cannot watch its cluster for long enough to give it up.
-    pub fn follow_parent(&self, file: PathBuf) {
-        let mut state = self.state();
-        state.parents_file = state.served.map(|_| file);
-    }
-
-    /// Returns whether another cluster has taken the place of the first one.
-    pub fn has_moved(&self) -> bool {
-        self.state().has_moved
-    }
-
-    /// Reports a move to another cluster through this function, for a process that has no log.
+    /// Reports a recovery through this function, for a process that has no log.
     pub fn report_with(&self, report: fn(&str)) {
         self.state().report = Some(report);
     }
@@ -312,7 +295,7 @@ impl Roster {
         lock(&self.0.state)
     }
 
-    fn identity(&self) -> Option<Identity> {
+    pub(crate) fn identity(&self) -> Option<Identity> {
         match &self.0.source {
             Source::Node(node) => node.identity(),
             _ => self.state().identity,
@@ -335,8 +318,7 @@ impl Roster {
 
     /// Connects to a server, if need be at its last known IP address.
     ///
-    /// There it accepts only its own cluster. No name server has led the client to any other, so none may take that
-    /// one's place, however long it is gone.
+    /// There it accepts only its own cluster, and not even a recovery, since no name server has led the client there.
     pub(crate) fn connect(
         &self,
         config: &Config,
@@ -404,8 +386,7 @@ impl Roster {
         due.map(|at| *at = Instant::now()).is_some()
     }
 
-    /// Returns whether a server may be used, and if so, learns from it. Otherwise it starts to find out whether the
-    /// server's cluster has replaced this one, so that a later attempt may succeed.
+    /// Returns whether a server may be used, and if so, learns from it.
     pub(crate) fn admit(
         &self,
         config: &Config,
@@ -426,35 +407,44 @@ impl Roster {
             return false;
         }
         let mut state = self.state();
-        let mut is_admitted = state.admit(address, greeting, contact);
-        if !is_admitted && let Some(file) = state.parents_file.clone() {
-            // Reading may block.
-            drop(state);
-            let text = fs::read_to_string(file).unwrap_or_default();
-            state = self.state();
-            is_admitted = state.follow_parent(&text, greeting, contact);
-        }
-        if is_admitted || !state.is_survey_due() || greeting.members.is_empty() {
+        let is_admitted = state.admit(address, greeting, contact);
+        if is_admitted || !state.is_survey_due() || state.claim_of(greeting).is_none() {
             drop(state);
             self.look_ahead(config);
             return is_admitted;
         }
-        let (timeout, met) = (config.probe_timeout(), greeting.clone());
-        if greeting.succeeds(state.identity) {
-            state.is_surveying = true;
-            drop(state);
-            // Otherwise the caller would go on to wait for the lost machines, one by one.
-            self.survey(config, timeout.min(RECOVERY_TIMEOUT), met);
-            return self.state().admit(address, greeting, contact);
+        state.is_surveying = true;
+        drop(state);
+        // If the caller did not wait for this, it would go on to wait for the lost machines, one by one.
+        self.survey(config, greeting.clone());
+        self.state().admit(address, greeting, contact)
+    }
+
+    /// Returns what a server that was not admitted means for the client.
+    pub(crate) fn obstacle(&self, server: &Greeting) -> Obstacle {
+        let state = self.state();
+        if state.served.is_some() && state.is_in_place(server) {
+            Obstacle::ClusterReplaced
+        } else {
+            Obstacle::OtherCluster
         }
-        let (roster, config) = (self.clone(), config.clone());
-        let survey = move || roster.survey(&config, timeout, met);
-        state.is_surveying = spawn("dq-client-probe", survey).is_ok();
-        false
+    }
+
+    /// Returns the end of an error that says that only other clusters have responded.
+    pub(crate) fn advice(&self) -> &'static str {
+        match self.0.source {
+            Source::Node(_) => "",
+            _ if self.has_cluster() => {
+                ". A client or proxy stays with the cluster that has served it. If that one has been replaced on purpose, as by \
+                 a restore into a new cluster, restart the client or proxy"
+            }
+            _ => ". The given addresses lead to different clusters: list the members of only one",
+        }
     }
 
     /// Asks all known addresses, and notes which servers may take the cluster's place.
-    fn survey(&self, config: &Config, timeout: Duration, met: Greeting) {
+    fn survey(&self, config: &Config, met: Greeting) {
+        let timeout = config.probe_timeout().min(SURVEY_TIMEOUT);
         let (began, members) = (Instant::now(), self.state().members());
         let greet = |known| {
             self.greet_all(config, timeout, &[known, members].concat())
@@ -571,33 +561,53 @@ impl State {
             if !is_successor || matches!(contact, Contact::Untried | Contact::Passing) {
                 return is_successor;
             }
-            let how = if server.is_recovery_of(self.identity) {
-                "has been recovered"
-            } else {
-                "no longer responds"
-            };
-            let text = format!("the cluster {how}: continuing with the new cluster at {address}");
+            let text = format!(
+                "the cluster has been recovered or has new members: continuing at {address}"
+            );
             self.report.unwrap_or(|text| log::warn!("{text}"))(&text);
-            self.leave_cluster();
+            (self.identity, self.from_leader) = (None, Vec::new());
         }
         self.learn(server, contact);
         true
     }
 
-    /// Admits a foreign server if it belongs to the cluster that the parent process has moved to, which `text` describes.
-    fn follow_parent(&mut self, text: &str, server: &Greeting, contact: Contact) -> bool {
-        let cluster = Greeting::parse(text).filter(|it| !it.members.is_empty());
-        let belongs = cluster.is_some_and(|it| server.may_belong_to(it.identity, &it.members));
-        if belongs && matches!(contact, Contact::Leader | Contact::Follower) {
-            self.leave_cluster();
-            self.learn(server, contact);
-        }
-        belongs
+    /// Returns whether a server's cluster is where the client's own should be: at a member's address, at a given one, or
+    /// behind a name that never was a member's, such as that of a service. An outdated name leads to none of those.
+    fn is_in_place(&self, server: &Greeting) -> bool {
+        let is_seed = |it: &Member| self.seeds.iter().any(|seed| seed.address == it.address);
+        server.count_addresses(self.latest()) > 0
+            || server.members.iter().any(is_seed)
+            || !self.latest().iter().any(is_seed)
     }
 
-    fn leave_cluster(&mut self) {
-        (self.identity, self.from_leader, self.seeds_listed) = (None, Vec::new(), 0);
-        self.has_moved = true;
+    /// Returns how a server's cluster may have come from the client's. Without a claim, it is never admitted.
+    fn claim_of(&self, server: &Greeting) -> Option<Claim> {
+        if server.is_recovery_of(self.identity) {
+            return Some(Claim::Strong);
+        } else if server.members.is_empty() || !self.is_in_place(server) {
+            return None;
+        }
+        let (members, has_address) = (self.latest(), server.count_addresses(self.latest()) > 0);
+        let has_id = |it: &Member| server.members.iter().any(|other| other.id == it.id);
+        let count = |[lineage, rest]: Identity| (lineage, rest >> 48);
+        match (self.identity, server.identity) {
+            // The recovery has been repeated, from a saved copy or on another node.
+            (Some(ours), Some(theirs)) if ours != theirs && count(ours) == count(theirs) => {
+                Some(Claim::Strong)
+            }
+            (Some(_), _) => None,
+            // The client's leaders ran C dqlite, and did not tell the identity.
+            (None, Some(_)) if members.iter().any(|it| server.lists(it)) => Some(Claim::Strong),
+            // The client has met its cluster before that had an identity.
+            (None, Some(_)) => {
+                let is_given = server.count_addresses(&self.seeds) > 0;
+                (members.len() == 1 && is_given && !has_address).then_some(Claim::Weak)
+            }
+            // A node has started without its data.
+            (None, None) if server.is_new() && !members.iter().any(has_id) => None,
+            (None, None) if has_address => Some(Claim::Strong),
+            (None, None) => Some(Claim::Weak),
+        }
     }
 
     /// Notes which of the servers that have responded to a survey may take the cluster's place.
@@ -608,27 +618,18 @@ impl State {
         self.absence = (!self.successors.is_empty()).then_some(absence);
     }
 
-    /// Returns whether the cluster has ended, given one of its successors. Unless that is a recovery or has a member's
-    /// address, only time can show it.
+    /// Returns whether the cluster has ended, given one of its successors. With a weak claim, only time can show it.
     fn has_ended(&self, successor: &Greeting) -> bool {
-        successor.is_recovery_of(self.identity)
-            || successor.count_addresses(self.latest()) > 0
+        self.claim_of(successor) == Some(Claim::Strong)
             || self.absence.is_some_and(|it| it.is_final(Instant::now()))
     }
 
     /// Returns whether the cluster of `other` may take this one's place, while these servers respond.
     fn yields_to(&self, other: &Greeting, servers: &[Greeting]) -> bool {
+        // A node whose own member has gone on without it is left over.
         let is_apart = |server: &Greeting| !other.members.iter().any(|it| server.lists(it));
-        if other.succeeds(self.identity) {
-            // A node whose own member has gone on without it is left over.
-            return !servers.iter().any(|it| self.includes(it) && is_apart(it));
-        }
-        let remains = |it| self.includes(it) || it.succeeds(self.identity) && is_apart(it);
-        // Of two clusters at different addresses, the client was meant for the one that has more of its seeds. If the
-        // other has none, it was reached by another name, such as that of a service.
-        let is_elsewhere = other.count_addresses(self.latest()) == 0
-            && (1..=self.seeds_listed).contains(&other.count_addresses(&self.seeds));
-        !is_elsewhere && !servers.iter().any(remains)
+        self.claim_of(other).is_some()
+            && !servers.iter().any(|it| self.includes(it) && is_apart(it))
     }
 
     fn learn(&mut self, greeting: &Greeting, contact: Contact) {
@@ -639,10 +640,6 @@ impl State {
             self.identity = self.identity.or(greeting.identity);
             (self.served, self.successors) = (Some(Instant::now()), Vec::new());
             self.absence = None;
-            // A new cluster may be unrecognisable by the next time, with an identity and another member.
-            if !greeting.is_new() {
-                self.seeds_listed = self.seeds_listed.max(greeting.count_addresses(&self.seeds));
-            }
         }
         self.refreshed = Some(Instant::now());
         if self.latest() != greeting.members {

@@ -72,7 +72,7 @@ impl Target {
         let kind = error.downcast_ref().map(dq_client::Error::kind);
         let obstacle = error.downcast_ref().and_then(dq_client::Error::obstacle);
         if kind == Some(ErrorKind::NoLeader)
-            && obstacle != Some(Obstacle::CertificateRevoked)
+            && !obstacle.is_some_and(|it| it == Obstacle::CertificateRevoked || it.is_foreign())
             && let Ok(report) = self.report()
         {
             return match report.leader().and_then(|id| report.member(id)) {

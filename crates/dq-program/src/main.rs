@@ -91,8 +91,8 @@ enum Command {
     Statements(statements::Statements),
     /// Check that a node or a proxy responds, and say whether it has a leader.
     ///
-    /// The exit status is 0 if it does, with or without a leader, and 1 if not. Options can be set with the same
-    /// environment variables as for `run`: --address as DQ_ADDRESS.
+    /// The exit status is 0 if it does, with or without a leader, and 1 if not. It is also 1 for a proxy whose cluster has
+    /// been replaced by a new one. Options can be set with the same environment variables as for `run`: --address as DQ_ADDRESS.
     Health(health::Health),
     /// Run SQL on a cluster, interactively or from a script.
     ///

@@ -40,9 +40,6 @@ impl Settings {
         if let Some(identity) = variable(lease::CLUSTER_VARIABLE) {
             nodes.inherit(&identity.to_string_lossy());
         }
-        if let Some(file) = variable(lease::SUCCESSOR_VARIABLE) {
-            nodes.follow_parent(file.into());
-        }
         Ok(Settings {
             config,
             nodes,

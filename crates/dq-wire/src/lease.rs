@@ -9,9 +9,6 @@ pub const VARIABLES: [&str; 2] = ["DQ_EXEC_LEASE", "DQ_EXEC_HOLDER"];
 /// The environment variable in which `exec --preload` passes the identity and members of its cluster to the extension.
 pub const CLUSTER_VARIABLE: &str = "DQ_EXEC_CLUSTER";
 
-/// The environment variable with the path of a file, to which `exec --preload` writes the same if it moves to another cluster.
-pub const SUCCESSOR_VARIABLE: &str = "DQ_EXEC_SUCCESSOR";
-
 /// The condition of a commit: the leader refuses it if the lease has another holder.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Fence {

@@ -149,7 +149,8 @@ impl Relay {
         let leads = leader::receive_leader(conn)?.is_some_and(|it| it.address == conn.address);
         let roster = self.connector.roster();
         if leads && roster.admit(config, &conn.address, &greeting, Contact::Leader) {
-            return Ok(greeting.identity);
+            // A leader that runs C dqlite tells none.
+            return Ok(roster.identity());
         }
         let message = format!("{} no longer leads", conn.address);
         Err(Error::new(ErrorKind::NotLeader, message))

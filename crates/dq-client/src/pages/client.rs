@@ -159,7 +159,7 @@ impl PageClient {
             && roster.take_refresh(config.refresh_interval)
             && !self.greet(conn)?
         {
-            return Err(foreign(conn.address()));
+            return Err(self.foreign(conn.address()));
         }
         Ok(())
     }
@@ -187,7 +187,7 @@ impl PageClient {
         let untried = (conn.greeting.clone()).map(|it| (conn.address().to_owned(), it));
         let result = conn.receive_pages().and_then(|response| match untried {
             Some((address, greeting)) if !self.admit(&address, &greeting, Contact::Follower) => {
-                Err(foreign(&address))
+                Err(self.foreign(&address))
             }
             _ => Ok(take(response)),
         });
@@ -258,7 +258,7 @@ impl PageClient {
                     seen: None,
                 };
                 let pinned = (client.connect_to(&address, TIMEOUT_MAX))
-                    .and_then(|conn| conn.ok_or_else(|| foreign(&address)))
+                    .and_then(|conn| conn.ok_or_else(|| client.foreign(&address)))
                     .and_then(|conn| client.open_on(conn, &database, false))
                     .and_then(|mut conn| conn.call_pages(&pin).map(drop));
                 if pinned.is_ok() {
@@ -290,8 +290,8 @@ impl PageClient {
             match self.connect_to(&address, timeout.min(time_left(until))) {
                 Ok(Some(conn)) => return Ok(conn),
                 Ok(None) => {
-                    last = foreign(&address);
-                    stranger = Some(foreign(&address));
+                    last = self.foreign(&address);
+                    stranger = Some(self.foreign(&address));
                 }
                 Err(error) => last = error,
             }
@@ -342,11 +342,12 @@ impl PageClient {
     fn health(&self) -> MutexGuard<'_, Health> {
         lock(&self.health)
     }
-}
 
-/// The error is transient, since a member may come back, or the client may move to that cluster.
-pub(super) fn foreign(address: &str) -> Error {
-    Error::new(ErrorKind::Io, format!("{address} {FOREIGN}"))
+    /// The error is transient, since a member may come back.
+    pub(super) fn foreign(&self, address: &str) -> Error {
+        let advice = self.roster().advice();
+        Error::new(ErrorKind::Io, format!("{address} {FOREIGN}{advice}"))
+    }
 }
 
 /// Rounded up to 10 ms, so that consecutive requests rarely have to change their socket's timeout.

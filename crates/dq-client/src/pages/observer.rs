@@ -8,7 +8,6 @@ use std::collections::BTreeMap;
 use dq_wire::pages::{Notification, PageRequest, READ_PAGES_MAX, VersionId};
 use dq_wire::{PAGE_SIZE, Request, Response};
 
-use super::client::foreign;
 use super::{PageClient, Update, lost_connection};
 use crate::cluster::{list_databases, protocol_error};
 use crate::conn::Conn;
@@ -68,7 +67,7 @@ impl Observer {
         let (greeting, client) = (Greeting::ask(&mut self.leader)?, &self.client);
         let address = self.leader.address();
         if !(client.roster()).admit(client.config(), address, &greeting, Contact::Leader) {
-            return Err(foreign(address));
+            return Err(client.foreign(address));
         }
         Ok(greeting)
     }

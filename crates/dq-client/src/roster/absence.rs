@@ -1,8 +1,9 @@
-//! How long a client has found its cluster gone. One that is merely restarting must not be given up for a stranger.
+//! How long a client has missed the members of a cluster without an identity. Unknown members may be the same cluster or a
+//! stranger, so they must not be used while the known ones are merely restarting.
 
 use std::time::{Duration, Instant};
 
-/// How long the cluster has to be gone before one at other addresses takes its place.
+/// How long the known members have to be gone before others take their place.
 const TOTAL: Duration = Duration::from_secs(30);
 
 /// The last part of that, during which the client must have kept asking. While it was idle, the cluster may have been back.

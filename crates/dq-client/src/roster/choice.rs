@@ -18,7 +18,7 @@ use crate::{Member, Role, lock};
 /// How long the other addresses get to respond, and how long their responses count.
 const PATIENCE: Duration = Duration::from_secs(1);
 
-/// How long they get if they can no longer change the choice. A later response only causes the warning.
+/// How long they get once half of the addresses have confirmed the server. The rest have usually been retired, and are silent.
 const GRACE: Duration = Duration::from_millis(50);
 
 /// What the given addresses have said.
@@ -26,12 +26,11 @@ const GRACE: Duration = Duration::from_millis(50);
 pub(super) struct Poll {
     responses: Vec<(String, Greeting)>,
     ended: Option<Instant>,
-    has_warned: bool,
 }
 
 impl Roster {
-    /// Returns whether a client that has no cluster yet must pass over this server, because most of its addresses name
-    /// another cluster.
+    /// Returns whether a client that has no cluster yet must pass over this server, because its addresses lead to
+    /// another cluster as well, and most of them do not confirm this one.
     pub(super) fn is_outvoted(&self, config: &Config, address: &str, server: &Greeting) -> bool {
         if self.has_cluster() || server.members.is_empty() {
             return false;
@@ -53,46 +52,7 @@ impl Roster {
             poll.responses = self.ask_given(config, &given, address, server);
             poll.ended = Some(Instant::now());
         }
-        if self.has_cluster() {
-            return false;
-        }
-        let Poll {
-            responses,
-            has_warned,
-            ..
-        } = &mut *poll;
-        self.judge(responses, address, server, has_warned)
-    }
-
-    /// Returns whether most responses name another cluster than that of `server`. Warns once if no cluster has most of them.
-    fn judge(
-        &self,
-        responses: &[(String, Greeting)],
-        address: &str,
-        server: &Greeting,
-        has_warned: &mut bool,
-    ) -> bool {
-        // The nodes that a recovery has left behind must not keep clients from it.
-        let is_left_over = |it: &Greeting| {
-            server.is_recovery_of(it.identity)
-                && server.members.iter().any(|member| it.lists(member))
-        };
-        let clusters = group(responses.iter().filter(|(_, it)| !is_left_over(it)));
-        let votes: usize = clusters.iter().map(|(_, addresses)| addresses.len()).sum();
-        if let Some((most, _)) = clusters.iter().find(|(_, it)| 2 * it.len() > votes) {
-            return !is_same(server, most) && !is_abandoned(most, responses, address, server);
-        }
-        let names = Vec::from_iter(clusters.iter().map(|(_, it)| it.join(" and ")));
-        if names.len() > 1 && !std::mem::replace(has_warned, true) {
-            let names = names.join("; ");
-            let text = format!(
-                "the given addresses lead to different clusters ({names}), and none has most of them: continuing with the \
-                 one at {address}"
-            );
-            let report = self.state().report;
-            report.unwrap_or(|text| log::warn!("{text}"))(&text);
-        }
-        false
+        !self.has_cluster() && is_disputed(&poll.responses, address, server)
     }
 
     /// Greets the given addresses, until most of them agree or the time is up.
@@ -124,27 +84,32 @@ impl Roster {
             });
         }
         drop(sender);
-        while (group(&responses).iter()).all(|(_, it)| 2 * it.len() <= given.len()) {
+        while (group(&responses).iter()).all(|(_, count)| 2 * count <= given.len()) {
             let left = until.saturating_duration_since(Instant::now());
             let confirming = responses.iter().filter(|(_, it)| is_same(server, it));
             let is_decided = 2 * confirming.count() >= given.len();
             match arrivals.recv_timeout(if is_decided { left.min(GRACE) } else { left }) {
                 Ok(response) => responses.push(response),
-                Err(mpsc::RecvTimeoutError::Timeout) if is_decided => {
-                    let (roster, mut all) = (self.clone(), responses.clone());
-                    let (met, server) = (met.to_owned(), server.clone());
-                    // Without a thread, only the warning is lost.
-                    let _ = spawn("dq-client-probe", move || {
-                        let before = all.len();
-                        all.extend(arrivals);
-                        roster.judge(&all, &met, &server, &mut (all.len() == before));
-                    });
-                    break;
-                }
                 Err(_) => break,
             }
         }
         responses
+    }
+}
+
+/// Returns whether the responses speak against the cluster of `server`.
+fn is_disputed(responses: &[(String, Greeting)], address: &str, server: &Greeting) -> bool {
+    // The nodes that a recovery has left behind must not keep clients from it.
+    let is_left_over = |it: &Greeting| {
+        server.is_recovery_of(it.identity) && server.members.iter().any(|member| it.lists(member))
+    };
+    let clusters = group(responses.iter().filter(|(_, it)| !is_left_over(it)));
+    let votes: usize = clusters.iter().map(|(_, count)| count).sum();
+    let is_rival =
+        |it: &Greeting| !is_same(server, it) && !is_abandoned(it, responses, address, server);
+    match clusters.iter().find(|(_, count)| 2 * count > votes) {
+        Some((most, _)) => is_rival(most),
+        None => clusters.iter().any(|(it, _)| is_rival(it)),
     }
 }
 
@@ -180,18 +145,18 @@ fn is_same(server: &Greeting, other: &Greeting) -> bool {
     server.may_belong_to(other.identity, &other.members)
 }
 
-/// Returns one server of each cluster, with the addresses that name that cluster.
+/// Returns one server of each cluster, with the number of addresses that name that cluster.
 fn group<'a>(
     responses: impl IntoIterator<Item = &'a (String, Greeting)>,
-) -> Vec<(&'a Greeting, Vec<&'a str>)> {
-    let mut clusters: Vec<(&Greeting, Vec<&str>)> = Vec::new();
-    for (address, server) in responses {
+) -> Vec<(&'a Greeting, usize)> {
+    let mut clusters: Vec<(&Greeting, usize)> = Vec::new();
+    for (_, server) in responses {
         match clusters
             .iter_mut()
             .find(|(first, _)| is_same(server, first))
         {
-            Some((_, addresses)) => addresses.push(address),
-            None => clusters.push((server, vec![address])),
+            Some((_, count)) => *count += 1,
+            None => clusters.push((server, 1)),
         }
     }
     clusters

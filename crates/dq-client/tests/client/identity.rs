@@ -19,6 +19,8 @@ const RECOVERED: Identity = [OURS[0], 1 << 48 | 9];
 const RECOVERED_FROM_C: Identity = [0x6471 << 48, 1 << 48 | 9];
 const OTHER: Identity = [0x6471_0000_0000_0002, 7];
 
+const RESTART: &str = "restart the client or proxy";
+
 #[derive(Clone, Copy, PartialEq)]
 enum Kind {
     Dq(Identity),
@@ -145,13 +147,18 @@ fn hasty() -> Config {
 }
 
 #[track_caller]
-fn assert_refuses(pool: &Pool, foreign: &Node) {
-    let want = format!("{}: belongs to another cluster", foreign.address());
+fn assert_fails_with(pool: &Pool, text: &str) {
     eventually(|| {
         let error = pool.execute("INSERT", ()).expect_err("it has no leader");
         assert_eq!(error.kind(), ErrorKind::NoLeader);
-        error.message().contains(&want)
+        error.message().contains(text)
     });
+}
+
+#[track_caller]
+fn assert_refuses(pool: &Pool, foreign: &Node) {
+    let want = format!("{}: belongs to another cluster", foreign.address());
+    assert_fails_with(pool, &want);
     assert_eq!(foreign.server.opened(), 0);
 }
 
@@ -191,25 +198,19 @@ fn survivors_without_a_majority_do_not_keep_a_new_client_from_a_new_cluster() {
 }
 
 #[test]
-fn new_client_warns_if_no_cluster_has_most_of_its_addresses() {
-    static WARNINGS: Mutex<Vec<String>> = Mutex::new(Vec::new());
-    let [a, b] = nodes();
+fn new_client_fails_if_no_cluster_has_most_of_its_addresses() {
+    let [a, b, c] = nodes();
     a.lead(Kind::Dq(OURS), &[&a]);
-    b.run(Kind::Dq(OTHER), None, &[&b]);
-    let roster = Roster::new([a.address(), b.address()]);
-    roster.report_with(|text| WARNINGS.lock().expect("not poisoned").push(text.to_owned()));
+    b.lead(Kind::Dq(OTHER), &[&b]);
+    c.lead(Kind::C, &[&c]);
+    let roster = Roster::new([&a, &b, &c].map(Node::address));
+    let brief = config().acquire_timeout(Duration::from_secs(2));
+    let pool = brief.connect_lazy(roster.clone(), "db");
+    assert_fails_with(&pool, "list the members of only one");
+    assert_eq!([&a, &b, &c].map(|it| it.server.opened()), [0; 3]);
+    b.stop();
+    c.stop();
     assert_writes_to(&config().connect_lazy(roster, "db"), &a);
-    // The client does not wait long for an address that cannot change its choice.
-    let start = Instant::now();
-    while WARNINGS.lock().expect("not poisoned").is_empty() && start.elapsed().as_secs() < 120 {
-        std::thread::sleep(Duration::from_millis(10));
-    }
-    let warnings = WARNINGS.lock().expect("not poisoned");
-    let names = format!("different clusters ({}; {})", a.address(), b.address());
-    assert!(
-        matches!(&warnings[..], [only] if only.contains(&names)),
-        "{warnings:?}"
-    );
 }
 
 #[test]
@@ -244,41 +245,90 @@ fn restart_does_not_send_a_client_to_a_cluster_at_other_addresses() {
 }
 
 #[test]
-fn cluster_at_other_addresses_is_followed_after_30_s_of_one_absence() {
+fn unknown_members_without_an_identity_are_followed_after_30_s_of_one_absence() {
     let [a, b, c] = nodes();
-    a.lead(Kind::Dq(OURS), &[&a]);
+    a.lead(Kind::C, &[&a]);
     let roster = served(&[&a, &b, &c]);
-    b.lead(Kind::Dq(OTHER), &[&b, &c]);
+    b.lead(Kind::C, &[&b, &c]);
     let pool = (hasty().idle_timeout(Duration::ZERO)).connect_lazy(roster.clone(), "db");
     a.stop();
     assert_refuses(&pool, &b);
     std::thread::sleep(Duration::from_secs(2));
     let returned = Instant::now();
-    a.lead(Kind::Dq(OURS), &[&a]);
+    a.lead(Kind::C, &[&a]);
     assert_writes_to(&pool, &a);
     a.stop();
     assert_writes_to(&config().connect_lazy(roster, "db"), &b);
     assert!(returned.elapsed() >= Duration::from_secs(30));
 }
 
+/// Each client waits for longer than it takes to give up the members of a cluster without an identity.
 #[test]
-fn child_process_follows_only_the_cluster_that_its_parent_has_moved_to() {
-    let [a, b, c] = nodes();
-    a.lead(Kind::Dq(OURS), &[&a]);
-    let child = child_of(&served(&[&a, &b, &c]));
-    let file = tempfile::NamedTempFile::new().expect("a file");
-    child.follow_parent(file.path().to_owned());
-    let pool = hasty().connect_lazy(child, "db");
-    a.stop();
-    b.lead(Kind::Dq(OTHER), &[&b]);
-    assert_refuses(&pool, &b);
+fn stranger_is_refused_however_long_the_cluster_is_gone() {
+    let check = |ours, theirs, is_name_outdated| {
+        let [a, b, c] = nodes();
+        a.lead(ours, &[&a]);
+        let given = [&a, &b, &c];
+        let roster = served(&given[..if is_name_outdated { 1 } else { 3 }]);
+        a.stop();
+        if is_name_outdated {
+            a.run(theirs, Some(&b), &[&b, &c]);
+        }
+        b.lead(theirs, &[&b, &c]);
+        let patient = config().acquire_timeout(Duration::from_secs(35));
+        let pool = patient.connect_lazy(roster, "db");
+        pool.get().expect_err("its cluster is gone");
+        assert_eq!(b.server.opened(), 0);
+        a.lead(ours, &[&a]);
+        assert_writes_to(&pool, &a);
+    };
+    std::thread::scope(|scope| {
+        scope.spawn(|| check(Kind::Dq(OURS), Kind::Dq(OTHER), false));
+        scope.spawn(|| check(Kind::Dq(OURS), Kind::Dq(OTHER), true));
+        scope.spawn(|| check(Kind::Dq(OURS), Kind::C, false));
+        scope.spawn(|| check(Kind::C, Kind::Dq(OTHER), true));
+        check(Kind::C, Kind::C, true);
+    });
+}
 
-    c.lead(Kind::Dq([OTHER[0] + 1, 7]), &[&c]);
-    std::fs::write(&file, served(&[&c]).identity_text()).expect("written");
-    c.stop();
-    assert_refuses(&pool, &b);
-    c.lead(Kind::Dq([OTHER[0] + 1, 7]), &[&c]);
-    assert_writes_to(&pool, &c);
+#[test]
+fn new_cluster_at_the_same_address_needs_a_new_client() {
+    for ours in [Kind::Dq(OURS), Kind::Blank, Kind::C] {
+        for theirs in [Kind::Dq(OTHER), Kind::Blank] {
+            let [mut a] = nodes();
+            a.lead(ours, &[&a]);
+            let pool = pool(hasty(), &[&a]);
+            a.id = 9;
+            a.lead(theirs, &[&a]);
+            assert_fails_with(&pool, RESTART);
+            assert_writes_to(&self::pool(config(), &[&a]), &a);
+        }
+    }
+}
+
+#[test]
+fn error_advises_no_restart_while_a_member_responds() {
+    let [a, b] = nodes();
+    a.lead(Kind::Dq(OURS), &[&a, &b]);
+    let pool = pool(hasty(), &[&a]);
+    a.run(Kind::Dq(OURS), None, &[&a, &b]);
+    b.lead(Kind::Dq(OTHER), &[&b]);
+    eventually(|| {
+        let error = pool.get().expect_err("it has no leader").to_string();
+        let is_complete = error.contains("knows no leader") && error.contains("another cluster");
+        assert!(!(is_complete && error.contains(RESTART)), "{error}");
+        is_complete
+    });
+}
+
+#[test]
+fn recovery_is_followed_if_the_client_has_only_met_leaders_of_c_dqlite() {
+    let [a, b, c] = nodes();
+    a.lead(Kind::C, &[&a, &b, &c]);
+    let pool = pool(config(), &[&a]);
+    a.stop();
+    b.lead(Kind::Dq(RECOVERED), &[&b]);
+    assert_writes_to(&pool, &b);
 }
 
 #[test]
@@ -391,29 +441,33 @@ fn recovery_is_followed_although_a_left_over_member_responds() {
 }
 
 #[test]
-fn rebuilt_cluster_is_followed_and_reported_once() {
+fn each_recovery_is_followed_and_reported_once() {
     static REPORTS: Mutex<Vec<String>> = Mutex::new(Vec::new());
-    for kind in [Kind::Dq(OTHER), Kind::Blank] {
-        let [a, b] = nodes();
-        a.lead(Kind::Dq(OURS), &[&a, &b]);
-        let roster = Roster::new([a.address()]);
+    for (ours, [lineage, first]) in [(Kind::Dq(OURS), RECOVERED), (Kind::C, RECOVERED_FROM_C)] {
+        let [a, b, c] = nodes();
+        a.lead(ours, &[&a, &b, &c]);
+        let roster = served(&[&a, &b, &c]);
         roster.report_with(|it| REPORTS.lock().expect("not poisoned").push(it.to_owned()));
-        let client = || {
-            Cluster::new(config(), roster.clone())
-                .leader()
-                .expect("found")
-        };
-        assert_eq!(client().address, a.address());
-        a.stop();
-        b.lead(kind, &[&b]);
-        for _ in 0..3 {
-            assert_eq!(client().address, b.address());
+        let leader = |config| Cluster::new(config, roster.clone()).leader();
+        // The second one is made from the original again, and the third from the second.
+        let mut last = &a;
+        for (node, rest) in [(&b, first), (&c, first + 1), (&b, first + (1 << 48))] {
+            last.stop();
+            node.lead(Kind::Dq([lineage, rest]), &[node]);
+            for _ in 0..3 {
+                assert_eq!(leader(config()).expect("found").address, node.address());
+            }
+            let reports = std::mem::take(&mut *REPORTS.lock().expect("not poisoned"));
+            assert!(
+                matches!(&reports[..], [one] if one.contains(&node.address())),
+                "{reports:?}"
+            );
+            last = node;
         }
-        let reports = std::mem::take(&mut *REPORTS.lock().expect("not poisoned"));
-        assert!(
-            matches!(&reports[..], [one] if one.contains(&b.address())),
-            "{reports:?}"
-        );
+        // The lost machines come back while the recovered node restarts.
+        last.stop();
+        a.lead(ours, &[&a, &c]);
+        assert_refuses(&hasty().connect_lazy(roster, "db"), &a);
     }
 }
 
@@ -481,25 +535,6 @@ fn new_cluster_is_found_after_its_only_member_was_replaced() {
 }
 
 #[test]
-fn client_that_began_with_a_stranger_returns_once_it_has_stopped() {
-    let check = |kind| {
-        let [removed, a, b] = nodes();
-        removed.lead(Kind::Dq(OTHER), &[&removed]);
-        let roster = served(&[&removed, &a, &b]);
-        removed.stop();
-        a.lead(kind, &[&a, &b]);
-        assert_writes_to(&config().connect_lazy(roster.clone(), "db"), &a);
-        a.stop();
-        removed.lead(Kind::Dq(OTHER), &[&removed]);
-        assert_refuses(&hasty().connect_lazy(roster, "db"), &removed);
-    };
-    std::thread::scope(|scope| {
-        scope.spawn(|| check(Kind::Dq(OURS)));
-        check(Kind::C);
-    });
-}
-
-#[test]
 fn cluster_that_has_shrunk_does_not_yield_to_one_at_its_former_addresses() {
     let [a, b, c] = nodes();
     a.lead(Kind::Dq(OURS), &[&a, &b, &c]);
@@ -520,7 +555,7 @@ fn leaderless_stranger_does_not_capture_a_client_during_an_outage() {
     let pool = pool(hasty(), &[&left_over, &a]);
     a.stop();
     left_over.run(Kind::Dq(OTHER), None, &[&a, &left_over]);
-    eventually(|| (pool.get()).is_err_and(|it| it.message().contains("knows no leader")));
+    assert_refuses(&pool, &left_over);
     a.lead(Kind::Dq(OURS), &[&a]);
     assert_writes_to(&pool, &a);
 }
@@ -600,7 +635,7 @@ fn unused_clients_share_what_another_has_learned() {
     let want = format!("{} belongs to another cluster", a.address());
     eventually(|| {
         let error = pages.local_database_names().expect_err("no member is up");
-        error.message() == want
+        error.message().starts_with(&want) && error.message().ends_with(RESTART)
     });
     assert_eq!(a.server.opened(), 0);
 }

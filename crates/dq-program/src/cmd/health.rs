@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use dq_client::{Cluster, Config, MemStore, TlsConfig};
-use dq_wire::codes::ERROR;
+use dq_wire::codes::{CANTOPEN, ERROR};
 
 use crate::Result;
 use crate::cmd::run::config_file::{self, SERVICE_FILE};
@@ -31,6 +31,7 @@ pub(crate) struct Health {
 
 impl Health {
     /// Asks the node or proxy who leads. One without a leader counts as healthy, since restarting it would not help.
+    /// The exception is a proxy whose cluster has been replaced.
     pub(crate) fn run(&self) -> Result<()> {
         // Whoever passes the address also says how to connect, and may be testing just that.
         let is_passed = env::args_os().any(|argument| {
@@ -47,21 +48,23 @@ impl Health {
         let cluster = Cluster::new(config, MemStore::new([self.address.clone()]));
         let ask = |address: &str| -> dq_client::Result<_> {
             let leader = cluster.leader_at(address)?;
-            // A proxy names itself as the leader. Unlike any node, it refuses STATUS with this code.
-            let is_proxy = (cluster.status_at(address))
-                .is_err_and(|refusal| refusal.sqlite_code() == Some(ERROR));
-            Ok((leader, is_proxy))
+            Ok((leader, cluster.status_at(address).err()))
         };
         let bind = running
             .and_then(|it| it.bind)
             .or_else(|| self.configured_bind());
-        let answer = match bind.map(reachable) {
+        let (leader, refusal) = match bind.map(reachable) {
             Some(local) if local == self.address => ask(&local)?,
             // A certificate without a DNS name is valid only for the advertised address.
             Some(local) => ask(&local).or_else(|error| ask(&self.address).map_err(|_| error))?,
             None => ask(&self.address)?,
         };
-        let text = match answer {
+        // A proxy names itself as the leader. Unlike any node, it refuses STATUS with one of these codes.
+        let is_proxy = match refusal.as_ref().map(|it| (it.sqlite_code(), it.message())) {
+            Some((Some(CANTOPEN), why)) => bail!("the proxy has lost its cluster: {why}"),
+            refusal => matches!(refusal, Some((Some(ERROR), _))),
+        };
+        let text = match (leader, is_proxy) {
             (Some(_), true) => "the proxy is up, and reaches a leader".to_owned(),
             (None, true) => "the proxy is up, but reaches no leader: its log says why".to_owned(),
             (Some(leader), false) => format!("node {} at {} leads", leader.id, leader.address),

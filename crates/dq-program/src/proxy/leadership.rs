@@ -7,8 +7,8 @@ use std::sync::{Condvar, Mutex, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use dq_client::Identity;
 use dq_client::relay::Route;
+use dq_client::{Identity, Obstacle};
 
 use crate::connect::with_connection_advice;
 use crate::lock;
@@ -31,6 +31,8 @@ struct State {
     /// Since when no leader has responded.
     lost_at: Option<Instant>,
     identity: Option<Identity>,
+    /// The error of the last search, if that found another cluster in the place of this one.
+    replaced: Option<String>,
 }
 
 impl Leadership {
@@ -39,6 +41,7 @@ impl Leadership {
             state: Mutex::new(State {
                 lost_at: Some(Instant::now()),
                 identity: None,
+                replaced: None,
             }),
             found: Condvar::new(),
         }
@@ -58,9 +61,14 @@ impl Leadership {
         lost_at.map_or(Duration::ZERO, |at| at.elapsed())
     }
 
-    /// Returns the cluster's identity, as the last leader gave it.
+    /// Returns the cluster's identity, if any leader has given one.
     pub(super) fn identity(&self) -> Option<Identity> {
         lock(&self.state).identity
+    }
+
+    /// Returns why the proxy has to be restarted, if another cluster is in the place of its own.
+    pub(super) fn replaced(&self) -> Option<String> {
+        lock(&self.state).replaced.clone()
     }
 
     /// Follows the leader for as long as the process runs.
@@ -76,14 +84,19 @@ impl Leadership {
                             log::info!("forwarding to {}", relay.session().address());
                             reported.clone_from(&leader);
                         }
-                        let lost_at = None;
-                        *lock(&self.state) = State { lost_at, identity };
+                        *lock(&self.state) = State {
+                            lost_at: None,
+                            identity,
+                            replaced: None,
+                        };
                         self.found.notify_all();
                         relay.idle_until(Instant::now() + INTERVAL);
                     }
                     lock(&self.state).lost_at.get_or_insert_with(Instant::now);
                 }
                 Err(error) => {
+                    let is_replaced = error.obstacle() == Some(Obstacle::ClusterReplaced);
+                    lock(&self.state).replaced = is_replaced.then(|| error.to_string());
                     let obstacle = Some(Err(error.obstacle()));
                     if std::mem::replace(&mut reported, obstacle) != reported {
                         log::warn!("{}", with_connection_advice(error.into()));

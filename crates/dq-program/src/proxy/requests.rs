@@ -4,7 +4,7 @@ use std::io::{self, Read};
 use std::net::SocketAddr;
 
 use dq_client::relay::{Commits, Route};
-use dq_wire::codes::wire::{BUSY, ERROR, MISUSE, NOTFOUND, PARSE, PROTOCOL};
+use dq_wire::codes::wire::{BUSY, CANTOPEN, ERROR, MISUSE, NOTFOUND, PARSE, PROTOCOL};
 use dq_wire::header::{CLIENT_EXACT_REFUSALS, response_type};
 use dq_wire::pages::VFS_PAGES;
 use dq_wire::response::{ServerAddress, ServerEntry};
@@ -197,8 +197,14 @@ impl<'c> Server<'c> {
             | Request::Weight { .. } => {
                 return Err(ask_a_member("does not change the cluster's members"));
             }
-            Request::Status
-            | Request::Statements
+            Request::Status => {
+                // `dq-server health` tells the two apart by their codes.
+                return Err(match self.proxy.leadership.replaced() {
+                    Some(why) => Failure::Refuse(CANTOPEN, why),
+                    None => ask_a_member("is not a node"),
+                });
+            }
+            Request::Statements
             | Request::EndStatement { .. }
             | Request::ReadIndex
             | Request::FollowerReadIndex(_) => return Err(ask_a_member("is not a node")),

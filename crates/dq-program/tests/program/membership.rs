@@ -988,8 +988,7 @@ fn first_node_gives_way(writes: bool) {
     machines.iter_mut().for_each(Machine::kill);
     machines[0].lose_directory();
     machines[0].start();
-    let alone = cluster(&machines[..1]);
-    retry(TIMEOUT, || alone.leader());
+    retry(TIMEOUT, || cluster(&machines[..1]).leader());
     if writes {
         pool(&machines[..1]).run("CREATE TABLE other (a)");
     }
@@ -1002,7 +1001,7 @@ fn first_node_gives_way(writes: bool) {
     }
     machines[0].start();
     wait_for(TIMEOUT, "the first node is a member again", || {
-        members(&machines[1..]).len() == 3 && alone.leader().is_ok()
+        members(&machines[1..]).len() == 3 && cluster(&machines[..1]).leader().is_ok()
     });
     wait_for_voters(&machines);
     assert_eq!(count(&machines[..1]), 0);

@@ -246,7 +246,7 @@ fn moved_name_is_followed_and_an_old_address_is_checked() {
     let client = config.connect_lazy(testutil::store([&own]), "app");
     retry(TIMEOUT, || client.get().map(drop));
 
-    // The stranger even has the member's name, so the client would take it for its rebuilt cluster.
+    // The stranger even has the member's name, so only its identity gives it away.
     own.kill().expect("killed");
     let mut stranger = testutil::start(Kind::Dq, dns.place("n1", 1, Options::quick(1)));
     pool([&stranger], "app").run(CREATE);
@@ -275,6 +275,29 @@ fn moved_name_is_followed_and_an_old_address_is_checked() {
     stranger.kill().expect("killed");
     drop(client);
     wait_for(TIMEOUT, "the lookups to end", || lookup_threads() == 0);
+}
+
+#[test]
+#[ignore = "needs root"]
+fn proxy_waits_for_its_cluster_while_a_name_leads_to_another() {
+    let Some(dns) = NameServer::start() else {
+        return;
+    };
+    let mut own = testutil::start(Kind::Dq, dns.place("n1", 1, Options::quick(1)));
+    pool([&own], "app").run(CREATE);
+    let proxy = testutil::proxy([&own]);
+    own.kill().expect("killed");
+    let stranger = testutil::start(Kind::Dq, dns.place("n2", 1, Options::quick(1)));
+    pool([&stranger], "app").run(CREATE);
+    wait_for_log(TIMEOUT, &proxy, "belongs to another cluster");
+    // A failed health check would have the proxy restarted, and a new one would use the stranger.
+    dq_server(["health", "--address", proxy.address()]).succeeds_with("reaches no leader");
+
+    own.set_arguments(dns.place("n1", 2, Options::quick(1)).arguments);
+    own.start_again().expect("it starts");
+    pool([&proxy], "app").run(INSERT);
+    let rows = |server| pool([server], "app").number("SELECT count(*) FROM t");
+    assert_eq!((rows(&own), rows(&stranger)), (1, 0));
 }
 
 #[test]

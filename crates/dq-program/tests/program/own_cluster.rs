@@ -6,7 +6,7 @@ use std::io::{BufRead, BufReader, Write};
 use std::process::Stdio;
 use std::time::Duration;
 
-use dq_blackbox::program::dq_server;
+use dq_blackbox::program::{Run, dq_server};
 use dq_blackbox::servers::{Kind, Options, Server, free_address};
 use dq_blackbox::testutil::{self, Sql, TIMEOUT, pool, retry, wait_for};
 use dq_blackbox::{assert_contains, http};
@@ -17,6 +17,7 @@ use tempfile::TempDir;
 
 const CREATE: &str = "CREATE TABLE t (v)";
 const INSERT: &str = "INSERT INTO t VALUES (1)";
+const RESTART: &str = "restart the client or proxy";
 
 /// Starts a cluster of one node, with an empty table.
 fn cluster_at(address: &str) -> Server {
@@ -28,6 +29,16 @@ fn start_at(address: &str, mut options: Options) -> Server {
     let server = testutil::start(Kind::Dq, options);
     pool([&server], "app").run(CREATE);
     server
+}
+
+/// Runs `recover` on a node, which stays the only member.
+pub(crate) fn recover(server: &mut Server) {
+    server.stop().expect("stopped");
+    let member = format!("{}={}", server.id(), server.address());
+    dq_server(["recover", "--member", &member])
+        .arg(server.data_dir())
+        .succeeds();
+    testutil::lead_again(server);
 }
 
 fn rows(server: &Server) -> i64 {
@@ -159,9 +170,9 @@ fn page_client_stays_with_the_cluster_that_has_served_a_read() {
 }
 
 #[test]
-fn shell_follows_a_rebuilt_cluster_and_says_so_once() {
+fn shell_follows_a_recovery_and_says_so_once() {
     let address = free_address().expect("a port");
-    let server = cluster_at(&address);
+    let mut server = cluster_at(&address);
     let mut shell = dq_server(["sql", "--database", "app", "--server", &address]);
     let mut shell = shell
         .stdin(Stdio::piped())
@@ -180,17 +191,62 @@ fn shell_follows_a_rebuilt_cluster_and_says_so_once() {
         assert_eq!(rows(server), count);
     };
     insert(&server, 1);
-    drop(server);
-    let mut rebuilt = cluster_at(&address);
-    insert(&rebuilt, 1);
-    rebuilt.stop().expect("stopped");
-    testutil::lead_again(&mut rebuilt);
-    insert(&rebuilt, 2);
+    recover(&mut server);
+    insert(&server, 2);
+    server.stop().expect("stopped");
+    testutil::lead_again(&mut server);
+    insert(&server, 3);
     let log = shell.wait_with_output().expect("it ends").stderr;
     let log = String::from_utf8_lossy(&log);
-    assert_contains!(
-        log,
-        &format!("continuing with the new cluster at {address}")
-    );
-    assert_eq!(log.matches("continuing with").count(), 1, "{log}");
+    assert_contains!(log, "recovered", &format!("continuing at {address}"));
+    assert_eq!(log.matches("continuing at").count(), 1, "{log}");
+}
+
+#[test]
+fn proxy_follows_recoveries_but_needs_a_restart_for_a_new_cluster() {
+    let address = free_address().expect("a port");
+    let mut own = cluster_at(&address);
+    let proxy = testutil::proxy([&own]);
+    let health = |proxy: &Server| dq_server(["health", "--address", proxy.address()]).outcome();
+    for count in 1..=2 {
+        recover(&mut own);
+        pool([&proxy], "app").run(INSERT);
+        assert_eq!(rows(&own), count);
+    }
+
+    own.kill().expect("killed");
+    let mut new = cluster_at(&address);
+    wait_for(TIMEOUT, "a failed health check", || !health(&proxy).0);
+    assert_contains!(health(&proxy).1, "another cluster", RESTART);
+    testutil::wait_for_log(TIMEOUT, &proxy, RESTART);
+    let hasty = Config::new().acquire_timeout(Duration::from_secs(2));
+    let client = hasty.connect_lazy(testutil::store([&proxy]), "app");
+    client.execute(INSERT, ()).expect_err("it has no leader");
+    assert_eq!(rows(&new), 0);
+    pool([&testutil::proxy([&new])], "app").run(INSERT);
+    assert_eq!(rows(&new), 1);
+
+    // It was a mistake, and the proxy's own cluster comes back.
+    new.kill().expect("killed");
+    testutil::lead_again(&mut own);
+    pool([&proxy], "app").run(INSERT);
+    assert_eq!(rows(&own), 3);
+    assert!(health(&proxy).0);
+}
+
+#[test]
+fn program_does_not_use_a_node_that_has_started_without_its_data() {
+    let address = free_address().expect("a port");
+    let mut own = cluster_at(&address);
+    let config = Config::new().acquire_timeout(Duration::from_secs(2));
+    let client = config.connect_lazy(testutil::store([&own]), "app");
+    retry(TIMEOUT, || client.get().map(drop));
+    own.kill().expect("killed");
+    let mut options = Options::quick(1);
+    options.address = Some(address);
+    let _empty = testutil::start(Kind::Dq, options);
+    wait_for(TIMEOUT, "the refusal", || {
+        let error = client.execute(CREATE, ()).expect_err("its cluster is down");
+        error.message().ends_with(RESTART)
+    });
 }

@@ -155,8 +155,9 @@ impl Exec {
             mount.iter().for_each(Mount::require_latest);
             lease = Some(Lease::keep(candidate, control.clone())?);
         }
-        let started = (preload.as_ref()).map(|it| it.start(self, fence, &mut guard.command));
-        let _successor = started.transpose()?;
+        if let Some(preload) = &preload {
+            preload.start(self, fence, &mut guard.command)?;
+        }
         if let Some(mount) = mount.as_ref().filter(|_| lease.is_some()) {
             // The previous instance may have created a database in its last second.
             mount.refresh()?;

@@ -6,10 +6,9 @@ use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, UNIX_EPOCH};
-use std::{env, fs, io, process, thread};
+use std::time::Duration;
+use std::{env, fs, thread};
 
-use dq_client::Roster;
 use dq_sqlite_vfs::stubs;
 use dq_wire::lease::{self, Fence};
 use nix::unistd::{AccessFlags, access};
@@ -57,14 +56,10 @@ impl Preload {
         exec: &Exec,
         fence: Option<Fence>,
         command: &mut Command,
-    ) -> Result<SuccessorGuard> {
+    ) -> Result<()> {
         let mut known = wait_for_cluster(exec)?;
         known.iter().try_for_each(|name| self.create_stub(name))?;
         let (this, list) = (self.clone(), lister(exec)?);
-        let successor = Successor::new(&self.directory, exec.target.store());
-        command.env(lease::SUCCESSOR_VARIABLE, &successor.path);
-        let successor = Arc::new(Mutex::new(Some(successor)));
-        let guard = SuccessorGuard(Arc::clone(&successor));
         thread::Builder::new()
             .name("dq-stubs".to_owned())
             .spawn(move || {
@@ -72,14 +67,6 @@ impl Preload {
                     thread::sleep(SCAN_INTERVAL);
                     this.report_ordinary_databases();
                     let Ok(names) = list() else { continue };
-                    if let Some(successor) = &mut *lock(&successor)
-                        && let Err(error) = successor.publish()
-                    {
-                        let path = successor.path.display();
-                        log::warn!(
-                            "cannot tell new processes of the new cluster in {path}: {error}"
-                        );
-                    }
                     for name in names.iter().filter(|name| !known.contains(name)) {
                         this.create_stub(name)
                             .unwrap_or_else(|error| log::warn!("{error}"));
@@ -108,7 +95,7 @@ impl Preload {
         for (name, path) in exec.target.tls.variables() {
             command.env(name, std::path::absolute(path)?);
         }
-        Ok(guard)
+        Ok(())
     }
 
     pub(super) fn report_ordinary_databases(&self) {
@@ -136,50 +123,6 @@ impl Preload {
                 bail!("cannot create the stub {}: {error}", path.display())
             }
             _ => Ok(()),
-        }
-    }
-}
-
-/// The file from which the program's processes learn that `exec` has moved to another cluster. Their environment cannot
-/// change, so it keeps naming the first one. The file exists only after such a move.
-struct Successor {
-    path: PathBuf,
-    roster: Roster,
-    published: String,
-}
-
-impl Successor {
-    fn new(directory: &Path, roster: Roster) -> Successor {
-        // An earlier `exec` that was killed may have left its file, and containers can have equal process ids.
-        let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos();
-        Successor {
-            path: directory.join(format!(".dq-cluster-{}-{now}", process::id())),
-            roster,
-            published: String::new(),
-        }
-    }
-
-    /// Brings the file up to date.
-    fn publish(&mut self) -> io::Result<()> {
-        let text = self.roster.identity_text();
-        if self.roster.has_moved() && text != self.published {
-            let unfinished = self.path.with_extension("new");
-            fs::write(&unfinished, &text)?;
-            fs::rename(&unfinished, &self.path)?;
-            self.published = text;
-        }
-        Ok(())
-    }
-}
-
-/// Removes the file on drop, and keeps it from being written again.
-pub(super) struct SuccessorGuard(Arc<Mutex<Option<Successor>>>);
-
-impl Drop for SuccessorGuard {
-    fn drop(&mut self) {
-        if let Some(successor) = lock(&self.0).take() {
-            // Usually there is none.
-            let _ = fs::remove_file(successor.path);
         }
     }
 }

@@ -335,39 +335,35 @@ fn preload_follows_the_directory_while_the_program_runs() {
 
 #[test]
 #[ignore = "needs sqlite3 and FUSE"]
-fn new_processes_follow_exec_to_a_rebuilt_cluster() {
+fn new_processes_follow_a_recovery_but_not_a_new_cluster() {
     needs!("sqlite3");
     sqlite_extension();
-    let (mut lost, rebuilt) = (testutil::single(&[]), testutil::single(&[]));
-    testutil::pool([&lost], "app").run("CREATE TABLE t AS SELECT 'lost'");
-    testutil::pool([&rebuilt], "app").run("CREATE TABLE t AS SELECT 'rebuilt'");
-    rebuilt.pause().expect("paused");
-    let machine = Machine::new("--preload", [&lost, &rebuilt]);
-    let jobs = "while read _; do echo job $(sqlite3 db/app 'SELECT * FROM t' 2>&1); done";
+    let mut own = testutil::start(Kind::Dq, Options::quick(1));
+    testutil::pool([&own], "app").run("CREATE TABLE t AS SELECT 'own'");
+    let machine = Machine::new("--preload", [&own]);
+    let jobs = "while read ms; do
+        echo job $(DQ_SQLITE_TIMEOUT_MS=$ms sqlite3 db/app 'SELECT * FROM t' 2>&1); done";
     let mut running = Running::start(machine.sh(&[], jobs));
-    running.send("");
-    assert_eq!(running.expect("job "), "lost");
-
-    // A new cluster that has the old one's address is followed at once. Without it, each process would wait for 30 s.
-    lost.kill().expect("killed");
-    let mut options = Options::default().id(2);
-    options.address = Some(lost.address().to_owned());
-    let mut heir = testutil::start(Kind::Dq, options);
-    rebuilt.resume().expect("resumed");
-    let cluster = testutil::cluster([&rebuilt]);
-    (cluster.add(2, heir.address(), dq_client::Role::Standby)).expect("added");
-    running.expect("continuing with the new cluster");
-    cluster.remove(2).expect("removed");
-    heir.kill().expect("killed");
-    running.send("");
-    assert_eq!(running.expect("job "), "rebuilt");
-
-    drop(running.child.stdin.take());
-    assert_eq!(running.status(), Some(0));
-    for entry in std::fs::read_dir(machine.path("")).expect("listed") {
-        let name = entry.expect("an entry").file_name();
-        assert!(!name.to_string_lossy().starts_with(".dq-cluster-"));
+    let mut job = |timeout_ms| {
+        running.send(timeout_ms);
+        running.expect("job ")
+    };
+    assert_eq!(job("120000"), "own");
+    for _ in 0..2 {
+        crate::own_cluster::recover(&mut own);
+        assert_contains!(job("120000"), "recovered", " own");
     }
+
+    let mut options = Options::quick(1);
+    options.address = Some(own.address().to_owned());
+    own.kill().expect("killed");
+    let new = testutil::start(Kind::Dq, options);
+    testutil::pool([&new], "app").run("CREATE TABLE t AS SELECT 'stranger'");
+    wait_for(TIMEOUT, "the refusal", || {
+        let said = job("1000");
+        assert!(!said.contains("stranger"), "{said}");
+        said.contains("restart the client")
+    });
 }
 
 #[test]

@@ -87,15 +87,4 @@ fn standbys_take_over_after_all_members_were_replaced() {
     }
     walk.assert_stored(-1);
     walk.assert_stored(-2);
-
-    drop(pairs);
-    let mount = machine("--mount=", &all);
-    walk.outlast_foreign(|_| {
-        vec![
-            Client::shell("the late extension", sqlite3()),
-            Client::shell("the late mount", mount.exec(&[], &["sqlite3", "db/app"])),
-        ]
-    });
-    // The mount has to end before its directory is deleted.
-    walk.active.clear();
 }

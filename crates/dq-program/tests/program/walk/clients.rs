@@ -92,13 +92,3 @@ pub(super) fn add(walk: &mut Walk) {
         });
     }));
 }
-
-/// Returns new clients that are still given the original member's address.
-pub(super) fn latecomers(walk: &Walk) -> Vec<Client> {
-    let all = &walk.addresses;
-    let shell = dq_server(["sql", "--database", "app", "--server", &all.join(",")]);
-    vec![
-        Client::pool("a late pool", Config::new(), all),
-        Client::shell("a late shell", shell),
-    ]
-}

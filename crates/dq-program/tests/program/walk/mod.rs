@@ -1,7 +1,6 @@
 //! A random walk between one and five members, by an operator who does whatever `status` and refusals advise.
 //!
 //! Clients run throughout. Once the original member has gone, another cluster starts at its address, and must get no writes.
-//! Clients that start while only that cluster is up do use it, and must find their own once it has stopped.
 //!
 //! `DQ_SEED` chooses the walk, and `DQ_WALK_STEPS` its length. Elections are not seeded, so the advice can differ between runs.
 
@@ -131,29 +130,6 @@ impl Walk {
         self.let_clients_learn();
     }
 
-    /// Starts clients while only the other cluster is up. Then stops that one, and checks that every client works.
-    pub(crate) fn outlast_foreign(&mut self, latecomers: impl FnOnce(&Walk) -> Vec<Client>) {
-        // With one address in each cluster, a client could not tell which one it was meant for.
-        if self.members.len() == 1 {
-            self.join();
-        }
-        for member in &mut self.members {
-            member.stop(Signal::SIGKILL);
-        }
-        for (mut client, token) in latecomers(self).into_iter().zip(1..) {
-            (client.execute)(&format!("INSERT INTO t (id) VALUES ({token});"));
-            let rows = self.foreign.read("SELECT id FROM t").expect("it works");
-            assert!(rows.contains(&token), "{} has not strayed", client.name);
-            self.active.push(client);
-        }
-        self.foreign.stop(Signal::SIGTERM);
-        self.members.iter_mut().for_each(Instance::start);
-        self.check();
-        self.wait_for_clients(|walk| &mut walk.active);
-        self.write_through(|walk| &mut walk.idle);
-        self.let_clients_learn();
-    }
-
     /// Checks that a row is in the cluster, and that the other cluster is untouched.
     #[cfg(target_os = "linux")]
     pub(crate) fn assert_stored(&mut self, token: i64) {
@@ -161,7 +137,7 @@ impl Walk {
         self.check();
     }
 
-    /// Waits until each of these clients has written a row. Those that have to change clusters take 30 s, so they take turns.
+    /// Waits until each of these clients has written a row. Those that know none of the members take 30 s, so they take turns.
     fn wait_for_clients(&mut self, which: fn(&mut Walk) -> &mut Vec<Client>) {
         let mut clients = std::mem::take(which(self));
         let mut waiting = Vec::from_iter(clients.iter_mut().zip(self.last_token + 1..));
@@ -458,7 +434,6 @@ fn walk_from(origin: Kind, default_steps: u64) {
     let mut walk = Walk::start(origin);
     clients::add(&mut walk);
     walk.run(default_steps);
-    walk.outlast_foreign(clients::latecomers);
 }
 
 #[test]
