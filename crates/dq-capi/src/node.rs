@@ -359,6 +359,7 @@ impl NodeObject {
             .checkpoint_above(Some(defaults::checkpoint_above()))
             // C dqlite has no such limit, so applications have no way to raise it.
             .client_memory(isize::MAX as usize)
+            .follow_c_dqlite()
             .outlasts_lease(false)
             .roles(self.manages_roles.then_some(self.targets))
             .cluster_identity(false);

@@ -4,9 +4,8 @@
 //! batch's bytes, and receives the next one when this one is exhausted. Memory use is therefore independent of the
 //! result's size, and a slow reader applies backpressure to the server.
 //!
-//! **A query that writes** (`INSERT … RETURNING`) commits only when it finishes, so rows read before [`Rows::next`]
-//! returns `None` may still be rolled back. For that reason, every method that returns a result first reads such a
-//! query to the end, as does dropping [`Rows`].
+//! C dqlite sends the rows of a query that writes (`INSERT … RETURNING`) before it commits, so every method that returns a
+//! result first reads such a query to the end, as does dropping [`Rows`].
 //!
 //! Dropping the [`Rows`] of a read-only query early sends INTERRUPT and skips the remaining rows, so that the
 //! connection can be reused. C dqlite does not stop an interrupted query; if more than 48 MiB remain, the connection is
@@ -43,9 +42,8 @@ impl Column {
 
 /// The rows of a query, streamed from the server in batches as you read them.
 ///
-/// A query that writes, such as `INSERT … RETURNING`, is not known to have succeeded until [`Rows::next`] returns
-/// `None`. If you drop its rows early, it still runs to completion. An error is then returned by the next call in the
-/// same transaction, or only logged if there is no transaction.
+/// A query that writes, such as `INSERT … RETURNING`, runs to completion even if you drop its rows early. Outside a
+/// transaction, it has committed before its first row. Inside one, a late error is returned by the transaction's next call.
 #[derive(Debug)]
 pub struct Rows<'s> {
     session: &'s mut Session,

@@ -74,6 +74,7 @@ pub struct Loaded<D: Disk> {
     databases: Databases,
     snapshot: Option<SnapshotMeta>,
     is_checkpoint: bool,
+    has_crashed: bool,
     checkpoint: Option<(SnapshotName, Checkpoint)>,
 }
 
@@ -110,8 +111,11 @@ impl Boot<'_> {
         if let Some(directory) = disk.directory() {
             hard_links::unshare(directory).map_err(StartError::Io)?;
         }
-        let inspect = |found: &Analysis| self.inspect(disk, recorded, found);
-        let (mut recovered, mut writer, (databases, checkpoint)) = match dir
+        let inspect = |found: &Analysis| {
+            let inspected = self.inspect(disk, recorded, found)?;
+            Ok((inspected, found.has_crashed))
+        };
+        let (mut recovered, mut writer, ((databases, checkpoint), has_crashed)) = match dir
             .recover_after(&options, inspect)
         {
             Err(StartError::Snapshot(damage)) if damage.may_be_set_aside() => {
@@ -173,6 +177,7 @@ impl Boot<'_> {
             cluster,
             databases,
             is_checkpoint: checkpoint.is_some(),
+            has_crashed,
             checkpoint,
             snapshot: recovered.snapshot.clone(),
             driver: Driver::new(self.raft, recovered)
@@ -237,6 +242,8 @@ impl<D: Disk> Loaded<D> {
         vfs: Arc<Vfs>,
         fresh: Option<ClusterId>,
     ) -> (Replica, LogWriter<D>) {
+        // A program that embeds the C library has crashed with its node, and sends nothing again.
+        let expects_repeats = self.has_crashed && !settings.follows_c_dqlite;
         let mut machine = Replica::new(Start {
             settings,
             vfs,
@@ -244,6 +251,9 @@ impl<D: Disk> Loaded<D> {
             databases: self.databases,
             snapshot: self.snapshot,
         });
+        if !expects_repeats {
+            machine.expect_no_repeats_from_log();
+        }
         if self.is_checkpoint {
             machine.loaded_checkpoint();
         }

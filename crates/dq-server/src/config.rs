@@ -83,6 +83,9 @@ pub struct Settings {
     /// Send NULL in columns declared BOOLEAN, DATE, DATETIME or TIMESTAMP as NULL, not as false or an
     /// empty date, even to clients that name a VFS.
     pub null_in_typed_columns: bool,
+    /// The programs were written for C dqlite and cannot be changed. So keep its behaviour where dq has a safer one: for
+    /// DROP TABLE, for misnumbered and missing parameters, for NULL in typed columns, and for a Go transaction that has lost its leader.
+    pub follows_c_dqlite: bool,
     /// The failure domain that DESCRIBE reports.
     pub failure_domain: u64,
     /// The weight that DESCRIBE reports until a client sets another.
@@ -163,7 +166,8 @@ impl Settings {
             roles: None,
             searches: false,
             first_members: 0,
-            null_in_typed_columns: false,
+            null_in_typed_columns: true,
+            follows_c_dqlite: false,
             failure_domain: 0,
             weight: 0,
             slow_statement_ms: None,

@@ -98,6 +98,16 @@ pub(crate) fn is_query(text: &[u8]) -> bool {
     )
 }
 
+/// Returns whether a statement starts with DROP.
+pub(crate) fn is_drop(text: &[u8]) -> bool {
+    begins_with(skip_blank(text), &["DROP"])
+}
+
+/// Returns whether a statement starts with EXPLAIN.
+pub(crate) fn is_explain(text: &[u8]) -> bool {
+    begins_with(skip_blank(text), &["EXPLAIN"])
+}
+
 /// Returns false if the first keyword (PRAGMA, ATTACH, BEGIN, ...) shows that the statement may change connection
 /// state.
 pub fn leaves_no_trace(text: &[u8]) -> bool {

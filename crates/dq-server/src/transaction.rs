@@ -19,11 +19,18 @@
 //! - With *early results*, a write transaction is told of its own progress without waiting for the commits that it builds on. It would
 //!   wait with the write lock held, so no two transactions could share a sync. Whatever ends the transaction does wait, and fails
 //!   if those commits are lost.
+//!
+//! go-dqlite needs [further rules](Pooled) if no proxy looks after it.
 
 use dq_wire::codes::wire::{
-    BUSY, BUSY_SNAPSHOT, CONSTRAINT, FULL, INTERRUPT, LEADERSHIP_LOST, NOT_LEADER,
+    ABORT_ROLLBACK, BUSY, BUSY_SNAPSHOT, CONSTRAINT, FULL, INTERRUPT, IOERR, LEADERSHIP_LOST,
+    NOT_LEADER,
 };
 use dq_wire::driver::Driver;
+use dq_wire::header::request_type::{EXEC, EXEC_SQL, PREPARE};
+use dq_wire::sql::{Effect, Outline};
+
+use crate::error::Refusal;
 
 mod invariants;
 #[cfg(test)]
@@ -82,8 +89,6 @@ pub struct Report {
     has_conflicted: bool,
     /// What the request's response tells.
     disclosure: Disclosure,
-    /// The request is a query in a transaction that has the write lock.
-    is_query_after_write: bool,
 }
 
 /// A statement that is about to pin a version, unless its transaction has one.
@@ -180,12 +185,8 @@ impl Transaction {
 
     /// Returns the code that a driver gets for an error, and what to append to the message.
     pub(crate) fn error_for(&self, driver: Driver, code: u64) -> (u64, String) {
-        // A program that handles the error of a query expects to lose nothing. If SQLite has rolled back, its COMMIT has to fail.
-        let must_end_it = match self.stage {
-            Stage::RolledBack => self.last.is_query_after_write,
-            _ => self.is_open(),
-        };
-        if must_end_it {
+        // If the transaction goes on, the program's COMMIT has to store it. If it was rolled back, that COMMIT has to fail.
+        if self.is_open() {
             driver.keep_transaction(code)
         } else {
             (code, String::new())
@@ -233,7 +234,6 @@ impl Transaction {
 
     pub(crate) fn end_request(&mut self) {
         self.last.disclosure = Disclosure::Nothing;
-        self.last.is_query_after_write = false;
     }
 
     /// Records that the leader is confirmed. That only covers a version that is already pinned.
@@ -290,11 +290,6 @@ impl Report {
         self.has_begun_anew = true;
     }
 
-    /// Records that the request asks for rows.
-    pub(crate) fn fetches(&mut self, writes: bool, has_write_lock: bool) {
-        self.is_query_after_write = has_write_lock && !writes;
-    }
-
     pub(crate) fn disclose(&mut self, disclosure: Disclosure) {
         self.disclosure = self.disclosure.max(disclosure);
     }
@@ -314,4 +309,183 @@ pub(crate) fn after_error(code: u64, is_open: bool) -> Rollback {
 /// Returns whether refusing a write with this code rolls its transaction back, as it would if the write had started.
 pub(crate) fn refusal_rolls_back(code: u64) -> bool {
     matches!(code, INTERRUPT | FULL)
+}
+
+/// A connection of go-dqlite, as its `database/sql` pool sees it.
+///
+/// After code 10250 or 10506, or if the connection closes, the pool sends the statement again on another connection. It does not know
+/// of a transaction that was begun in SQL, and it reuses a connection without a ROLLBACK after its COMMIT has failed. So:
+///
+/// - A write that may have been stored gets a code that nobody retries.
+/// - A transaction that has lost its session keeps its connection, and its statements fail until the program ends it. The proxy
+///   answers in the same way.
+/// - A failed COMMIT rolls its transaction back. Unless the program then sends ROLLBACK or BEGIN, its next request gets code 10250.
+///   The pool takes another connection, and a program that meant to go on with this one gets an error.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Pooled {
+    state: PoolState,
+    /// The current request has begun inside a transaction.
+    was_open: bool,
+    /// A lost transaction gets code 10250, which the programs that were written for C dqlite retry.
+    follows_c_dqlite: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum PoolState {
+    Usable,
+    /// Its transaction has ended with its session, and the program has not been told.
+    Lost,
+    /// The program has been told, and has not ended the transaction yet.
+    Reported,
+    CommitFailed,
+}
+
+/// What becomes of a request of go-dqlite.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Admission {
+    Run,
+    /// It succeeds without a session.
+    Succeed,
+    Refuse(&'static Refusal),
+}
+
+/// Programs run their transaction again after this code, and some know it only by SQLite's text.
+const LOST: Refusal = Refusal {
+    code: BUSY_SNAPSHOT,
+    message: "database is locked: the node has stopped leading or has ended the transaction, and nothing of it was committed. \
+        Roll it back, and run it again",
+};
+
+const STILL_LOST: Refusal = Refusal {
+    code: ABORT_ROLLBACK,
+    message: "the transaction was rolled back after an earlier error: end it with ROLLBACK",
+};
+
+const NOT_COMMITTED: Refusal = Refusal {
+    code: ABORT_ROLLBACK,
+    message: "cannot commit: the transaction was rolled back after an earlier error",
+};
+
+const START_OVER: Refusal = Refusal {
+    code: NOT_LEADER,
+    message: "the transaction of this connection was rolled back: use another connection",
+};
+
+const IN_DOUBT: Refusal = Refusal {
+    code: IOERR,
+    message: "the statement may have been carried out: leadership lost",
+};
+
+/// For a request that matches a write which the former leader may not have answered.
+pub(crate) const MAY_BE_REPEATED: Refusal = Refusal {
+    code: IOERR,
+    message: "the statement may have been carried out: the former leader stored the same one just before it failed, so it was \
+        not run again",
+};
+
+impl Pooled {
+    pub(crate) fn new(follows_c_dqlite: bool) -> Pooled {
+        Pooled {
+            state: PoolState::Usable,
+            was_open: false,
+            follows_c_dqlite,
+        }
+    }
+
+    /// Decides about a request of this type. `is_open` tells whether the session has a transaction.
+    pub(crate) fn admit(
+        &mut self,
+        is_open: bool,
+        kind: u8,
+        outline: impl FnOnce() -> Outline,
+    ) -> Admission {
+        self.was_open = is_open && self.state == PoolState::Usable;
+        if self.state == PoolState::Usable {
+            return Admission::Run;
+        }
+        let sql = outline();
+        let (next, admission) = match (self.state, &sql.first) {
+            (PoolState::CommitFailed, Effect::Begins | Effect::RollsBack) if kind == PREPARE => {
+                (self.state, Admission::Run)
+            }
+            (PoolState::CommitFailed, Effect::Begins | Effect::RollsBack) => {
+                (PoolState::Usable, Admission::Run)
+            }
+            (_, Effect::RollsBack) if sql.is_single && [EXEC, EXEC_SQL].contains(&kind) => {
+                (PoolState::Usable, Admission::Succeed)
+            }
+            // None of these continues the transaction on another connection.
+            (PoolState::CommitFailed, _)
+            | (_, Effect::RollsBack)
+            | (PoolState::Reported, Effect::Begins) => (self.state, Admission::Refuse(&START_OVER)),
+            (PoolState::Lost, Effect::Commits) if sql.is_single => {
+                (self.state, Admission::Refuse(&START_OVER))
+            }
+            (PoolState::Reported, _) if sql.ends_with_commit => {
+                (PoolState::Usable, Admission::Refuse(&NOT_COMMITTED))
+            }
+            (PoolState::Reported, _) => (self.state, Admission::Refuse(&STILL_LOST)),
+            _ => (PoolState::told(&sql), Admission::Refuse(&LOST)),
+        };
+        self.state = next;
+        admission
+    }
+
+    /// Decides about a request that has been admitted and has failed. Returns the error that it gets instead, if any, and whether
+    /// the node rolls its transaction back. `has_written` means that it has committed something on this node.
+    pub(crate) fn failed(
+        &mut self,
+        code: u64,
+        has_written: bool,
+        is_open: bool,
+        outline: impl FnOnce() -> Outline,
+    ) -> (Option<&'static Refusal>, bool) {
+        let is_retried = code == NOT_LEADER || code == LEADERSHIP_LOST;
+        if !is_retried && !is_open {
+            return (None, false);
+        }
+        let sql = outline();
+        // On another connection, these fail.
+        let only_ends = sql.is_single && matches!(sql.first, Effect::Commits | Effect::RollsBack);
+        let instead = match code {
+            _ if !is_retried || only_ends => None,
+            LEADERSHIP_LOST if has_written => Some(&IN_DOUBT),
+            _ => (self.was_open && !self.follows_c_dqlite).then_some(&LOST),
+        };
+        if self.state == PoolState::Lost {
+            self.state = PoolState::told(&sql);
+        }
+        let rolls_back = is_open && sql.ends_with_commit;
+        if rolls_back {
+            self.state = PoolState::CommitFailed;
+        }
+        (instead, rolls_back)
+    }
+
+    /// Records that the session has ended, with or without an open transaction.
+    pub(crate) fn session_ended(&mut self, was_open: bool) {
+        if self.state == PoolState::Usable && self.must_stay_open(was_open) {
+            self.state = PoolState::Lost;
+        }
+    }
+
+    /// Returns whether the program may believe in a transaction, whose statements would commit one by one on another connection.
+    pub(crate) fn must_stay_open(&self, is_open: bool) -> bool {
+        match self.state {
+            PoolState::Usable => is_open && !self.follows_c_dqlite,
+            PoolState::Lost | PoolState::Reported => true,
+            PoolState::CommitFailed => false,
+        }
+    }
+}
+
+impl PoolState {
+    /// Returns the state after a script has been told of the loss. No ROLLBACK follows one that was to commit.
+    fn told(sql: &Outline) -> PoolState {
+        if sql.ends_with_commit {
+            PoolState::Usable
+        } else {
+            PoolState::Reported
+        }
+    }
 }

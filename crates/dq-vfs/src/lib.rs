@@ -101,7 +101,7 @@ pub use pages::{PAGE_SIZE, PENDING_BYTE_PAGE, Page, PageNo};
 pub use sqlite::db::{Db, Prepared, SCHEMA_STEPS, TxnState};
 pub use sqlite::error::Error;
 pub use sqlite::interrupt::InterruptHandle;
-pub use sqlite::reuse::{Actions, is_true};
+pub use sqlite::reuse::{Actions, TableName, is_true};
 pub use sqlite::stmt::{BindRef, ColumnRef, Step, Stmt};
 pub use version::builder::PartialVersion;
 pub use version::stored::Admit;

@@ -36,8 +36,8 @@ impl Driver {
     /// Returns the code to send for an error after which the driver has to end its transaction itself, and what to append to
     /// the message. With a code that it takes for a rollback, the program's `commit()` would succeed and store nothing.
     pub fn keep_transaction(self, code: u64) -> (u64, String) {
-        // These say for certain that the transaction is over.
-        let is_final = [ABORT_ROLLBACK, NOT_LEADER, LEADERSHIP_LOST].contains(&code);
+        // After these the driver closes its connection, so that `commit()` fails.
+        let is_final = [NOT_LEADER, LEADERSHIP_LOST].contains(&code);
         if self.assumes_rollback(code) && !is_final {
             (ERROR, format!(" (code {code})"))
         } else {

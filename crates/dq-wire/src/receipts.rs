@@ -27,6 +27,9 @@ const OPEN_MARKER: &[u8; WORD] = b"receipts";
 /// Precedes the receipts in a log entry.
 const ENTRY_MARKER: &[u8; 4] = b"rcpt";
 
+/// Precedes the hashes of writes in a log entry.
+const HASHES_MARKER: &[u8; 4] = b"hash";
+
 /// The random name of a session. It is a secret, because it gives access to the session's receipt.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SessionId(pub u128);
@@ -209,21 +212,64 @@ impl<'a> Receipt<'a> {
     /// # Errors
     /// The trailer has the marker of receipts, but is truncated or invalid.
     pub fn decode_all(trailer: &'a [u8]) -> Result<Vec<Receipt<'a>>, DecodeError> {
+        Receipt::read_all(&mut Reader::new(trailer))
+    }
+
+    fn read_all(r: &mut Reader<'a>) -> Result<Vec<Receipt<'a>>, DecodeError> {
         let mut receipts = Vec::new();
-        if !trailer.starts_with(ENTRY_MARKER) {
+        if !r.rest().starts_with(ENTRY_MARKER) {
             return Ok(receipts);
         }
-        let mut r = Reader::at(trailer, ENTRY_MARKER.len());
+        r.bytes(ENTRY_MARKER.len())?;
         for _ in 0..r.u32()? {
-            let write = WriteId::read(&mut r)?;
+            let write = WriteId::read(r)?;
             let response = match (r.u16()?, r.u32()?) {
                 (0, 0) => None,
-                (1, size) => Some(read_response(&mut r, size as usize)?),
+                (1, size) => Some(read_response(r, size as usize)?),
                 _ => return Err(r.malformed("receipt state", 6)),
             };
             receipts.push(Receipt { write, response });
         }
         Ok(receipts)
+    }
+}
+
+/// The writes in a log entry that go-dqlite has sent outside a transaction, and would send again if it got no response.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct WriteHashes {
+    /// The leader had sent the responses for all entries up to this index.
+    pub answered: u64,
+    /// The leader's number for each write's connection, and the hash of its request.
+    pub writes: Vec<(u64, u64)>,
+}
+
+impl WriteHashes {
+    /// Decodes those in the [trailer](crate::command::trailer) of a command, if it has any.
+    ///
+    /// # Errors
+    /// The trailer is truncated or invalid.
+    pub fn decode(trailer: &[u8]) -> Result<Option<WriteHashes>, DecodeError> {
+        let mut r = Reader::new(trailer);
+        Receipt::read_all(&mut r)?;
+        if !r.rest().starts_with(HASHES_MARKER) {
+            return Ok(None);
+        }
+        r.bytes(HASHES_MARKER.len())?;
+        let (count, answered) = (r.u32()?, r.u64()?);
+        let writes = (0..count).map(|_| Ok((r.u64()?, r.u64()?)));
+        let writes = writes.collect::<Result<_, DecodeError>>()?;
+        Ok(Some(WriteHashes { answered, writes }))
+    }
+
+    fn put(&self, out: &mut Vec<u8>) {
+        out.reserve_exact(2 * WORD * (1 + self.writes.len()));
+        out.extend_from_slice(HASHES_MARKER);
+        put_u32(out, self.writes.len() as u32);
+        put_u64(out, self.answered);
+        for (connection, hash) in &self.writes {
+            put_u64(out, *connection);
+            put_u64(out, *hash);
+        }
     }
 }
 
@@ -234,6 +280,7 @@ pub struct ReceiptsEncoder {
     count: u32,
     /// The last receipt, and its offset.
     last: Option<(WriteId, usize)>,
+    hashes: WriteHashes,
 }
 
 impl ReceiptsEncoder {
@@ -258,15 +305,24 @@ impl ReceiptsEncoder {
         self.bytes.extend_from_slice(response);
     }
 
+    /// Adds a write to the [`WriteHashes`].
+    pub fn push_hash(&mut self, answered: u64, connection: u64, hash: u64) {
+        self.hashes.answered = answered;
+        self.hashes.writes.push((connection, hash));
+    }
+
     /// Returns the request of the last receipt.
     pub fn last(&self) -> Option<WriteId> {
         self.last.map(|(write, _)| write)
     }
 
-    /// Returns the trailer, which is empty if there are no receipts.
+    /// Returns the trailer, which is empty if there are neither receipts nor hashes.
     pub fn finish(mut self) -> Box<[u8]> {
         if let Some(count) = self.bytes.get_mut(ENTRY_MARKER.len()..WORD) {
             count.copy_from_slice(&self.count.to_le_bytes());
+        }
+        if !self.hashes.writes.is_empty() {
+            self.hashes.put(&mut self.bytes);
         }
         self.bytes.into()
     }
@@ -315,6 +371,22 @@ mod tests {
             let found = trailer(&command).and_then(Receipt::decode_all);
             assert_eq!(found, Ok(vec![RECEIPT]));
         }
+    }
+
+    #[test]
+    fn hashes_follow_the_receipts() {
+        let (answered, writes) = (5, vec![(1, 10), (2, 20)]);
+        for receipts in [vec![], vec![RECEIPT]] {
+            let mut encoder = ReceiptsEncoder::default();
+            encoder.push_hash(4, 1, 10);
+            receipts.iter().for_each(|receipt| encoder.push(*receipt));
+            encoder.push_hash(answered, 2, 20);
+            let (trailer, writes) = (encoder.finish(), writes.clone());
+            assert_eq!(Receipt::decode_all(&trailer), Ok(receipts));
+            let hashes = WriteHashes::decode(&trailer);
+            assert_eq!(hashes, Ok(Some(WriteHashes { answered, writes })));
+        }
+        assert_eq!(WriteHashes::decode(&encoded()), Ok(None));
     }
 
     #[test]

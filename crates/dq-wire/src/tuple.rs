@@ -210,6 +210,13 @@ impl ParamsBuf {
         self.cursor.count - self.cursor.taken
     }
 
+    /// Returns the types and the values of the whole tuple, without the padding between them, which may hold anything.
+    pub fn content(&self) -> [&[u8]; 2] {
+        let Cursor { codes, count, .. } = self.cursor;
+        let (header, values) = self.bytes.split_at((codes + count).next_multiple_of(WORD));
+        [&header[codes..codes + count], values]
+    }
+
     /// Like [`Params::next_value`].
     ///
     /// # Errors

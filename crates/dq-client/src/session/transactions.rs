@@ -68,13 +68,13 @@ impl Session {
         }
     }
 
-    /// Defers the error of a statement whose rows were dropped early, or logs it outside a transaction.
+    /// Defers the error of a statement whose rows were dropped early. Outside a transaction, a write has committed before its
+    /// first row.
     pub(crate) fn defer_error(&mut self, error: Error) {
         if self.transaction.is_none() {
-            log::warn!("a statement failed before all its rows were read: {error}")
-        } else {
-            self.deferred_error = Some(error)
+            return;
         }
+        self.deferred_error = Some(error);
     }
 
     /// Sends the BEGIN of a transaction that the caller ends, by [`Session::commit`] or [`Session::roll_back`].

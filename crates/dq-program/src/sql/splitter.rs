@@ -4,7 +4,7 @@
 //! Each byte is scanned once, even if the script arrives in parts.
 
 use dq_wire::sql::{self, Lexeme, ScanState};
-pub(crate) use dq_wire::sql::{begins_with, is_in, words};
+pub(crate) use dq_wire::sql::{begins_with, is_in, statements, words};
 
 /// The byte order mark.
 pub(crate) const BOM: char = '\u{feff}';
@@ -119,22 +119,6 @@ pub(crate) fn split(text: &str) -> impl Iterator<Item = Statement> {
     let mut splitter = Splitter::default();
     splitter.push(1, text);
     std::iter::from_fn(move || splitter.next().or_else(|| splitter.rest()))
-}
-
-/// Like [`split`], but without copying, and without line numbers.
-pub(crate) fn statements(text: &str) -> impl Iterator<Item = &str> {
-    let mut tokens = sql::lexemes(text.as_bytes()).filter(|(lexeme, _)| !lexeme.is_blank());
-    std::iter::from_fn(move || {
-        let (_, mut span) = tokens.find(|(lexeme, _)| *lexeme != Lexeme::Other(b';'))?;
-        let mut state = ScanState::Start.after(&text[span.clone()]);
-        while state != ScanState::Start
-            && let Some((_, token)) = tokens.next()
-        {
-            span.end = token.end;
-            state = state.after(&text[token]);
-        }
-        Some(&text[span])
-    })
 }
 
 /// Terminates a statement from the schema. SQLite preserves a trailing comment, which could swallow the semicolon.

@@ -126,6 +126,8 @@ pub struct Analysis {
     pub notes: Vec<String>,
     /// Open segments whose entries the caller should try to apply before it allows the repairs.
     pub maybe_stale: Vec<MaybeStale>,
+    /// An open segment has entries, so the last process did not stop cleanly.
+    pub has_crashed: bool,
     /// The files that the recovered state was read from. They are synced before the node relies on them.
     pub(super) read: Vec<String>,
     /// Files that a failed sync may have left only in the page cache, each with the size of its valid prefix.

@@ -231,6 +231,7 @@ fn analyze_listing<D: Disk>(
         repairs: Vec::new(),
         notes: Vec::new(),
         maybe_stale: Vec::new(),
+        has_crashed: false,
         read: Vec::new(),
         maybe_unsynced: Vec::new(),
         files: LogFiles {
@@ -247,6 +248,7 @@ fn analyze_listing<D: Disk>(
     analysis.remove_old_snapshots();
     let log = Log::read(disk, listing, &analysis, options)?;
     let open = log.open.first().map(|(file, _)| file.clone());
+    analysis.has_crashed = open.is_some();
     analysis.take_log(log, listing)?;
     analysis.finish_installation(open.as_deref(), options.now_nanos)?;
     analysis.check_orphans(listing, open.as_deref())?;

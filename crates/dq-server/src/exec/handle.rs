@@ -2,6 +2,7 @@
 
 use dq_vfs::{Db, InterruptHandle, Stmt, TxnState};
 
+use super::run::drops::Drops;
 use super::statement_cache::StatementCache;
 use super::transcript::Transcript;
 use super::{Classes, INLINE_STEPS};
@@ -15,6 +16,7 @@ pub struct Handle {
     pub(super) statements: Vec<Option<Prepared>>,
     pub(super) cache: StatementCache,
     pub(super) transcript: Transcript,
+    pub(super) drops: Option<Box<Drops>>,
 }
 
 #[derive(Debug)]
@@ -29,6 +31,9 @@ pub(super) struct Prepared {
     pub(super) wrote: bool,
     /// Its rows are real results. `PRAGMA incremental_vacuum` yields rows without columns, only to split up its work.
     pub(super) has_columns: bool,
+    pub(super) is_drop: bool,
+    /// Its parameters `$N`, if it has any, are known to be in order.
+    pub(super) is_well_numbered: bool,
     pub(super) classes: Classes,
 }
 
@@ -41,7 +46,12 @@ pub(super) enum RunLength {
 
 impl Prepared {
     pub(super) fn new(stmt: Stmt) -> Prepared {
+        // The authorizer does not see `DROP TABLE IF EXISTS` while there is no such table, but may see it in a later run.
+        let actions = stmt.actions();
+        let may_drop = !stmt.readonly() && (actions.changes_schema || !actions.changes_rows);
         Prepared {
+            is_drop: may_drop && sql::is_drop(stmt.sql()),
+            is_well_numbered: false,
             is_heavy: sql::is_heavy(stmt.sql()),
             has_columns: stmt.column_count() > 0,
             last: None,
@@ -84,6 +94,7 @@ impl Handle {
             statements: Vec::new(),
             cache: StatementCache::default(),
             transcript: Transcript::default(),
+            drops: None,
         }
     }
 

@@ -31,6 +31,7 @@ use std::time::Duration;
 use dq_vfs::{MemoryBudget, Notice, Permit, Version, WriteSet};
 use dq_wire::ParamsBuf;
 use dq_wire::codes::wire::NOMEM;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::sql::{self, SqlText};
 use crate::transaction::{Disclosure, Report, Rollback, after_error};
@@ -42,6 +43,7 @@ pub(crate) use run::batch::{Batch, Cursor};
 pub(crate) use values::{Classes, bindable};
 
 mod handle;
+mod parameters;
 mod run;
 mod statement_cache;
 mod transcript;
@@ -57,7 +59,7 @@ const ROWS_JOB_BYTES: usize = 64 * 1024;
 /// until then.
 const HUGE_ROWS_BYTES: usize = 4 << 20;
 
-/// The rows of a writing statement are buffered up to this size, so that none is sent before the change commits.
+/// The rows of a write are buffered up to this size at least, so that it rarely keeps the write lock while its client reads.
 const RETURNING_BYTES: usize = 1024 * 1024;
 
 /// The maximum number of a script's statements per job. Each has its own step budget.
@@ -150,6 +152,18 @@ impl Work {
             Work::Batch(batch) => Some(Source::Text(batch.text.sql.clone())),
             Work::Exec(call) | Work::Query(call) => Some(Source::Prepared(call.id)),
         }
+    }
+
+    /// Returns a hash of an EXEC or QUERY, which is the same if its client sends it again on another connection.
+    pub(crate) fn hash(&self, database: &[u8], handle: &Handle) -> Option<u64> {
+        let (sql, params) = match self {
+            Work::ExecText(text) | Work::QueryText(text) => (text.sql.rest(0), &text.params),
+            Work::Exec(call) | Work::Query(call) => (handle.sql(call.id)?, &call.params),
+            Work::Prepare { .. } | Work::Batch(_) => return None,
+        };
+        let [types, values] = params.content();
+        let parts = [database, sql, types, values].into_iter();
+        Some(parts.fold(0, |seed, part| xxh3_64_with_seed(part, seed)))
     }
 
     /// Cancels the work, resetting a statement that is still streaming rows.
@@ -269,6 +283,8 @@ pub struct Rights {
     pub inline: bool,
     /// How NULL is encoded in boolean and date columns.
     pub typed_null: TypedNull,
+    /// See [`Settings::follows_c_dqlite`](crate::config::Settings::follows_c_dqlite).
+    pub follows_c_dqlite: bool,
     /// The size of its [`MemoryBudget`], in bytes.
     pub values_max: usize,
     /// For how long a batch may start further statements of its transaction. With zero, no clock is read.
@@ -444,6 +460,7 @@ fn run_with(job: Job, on_slow: Option<&Notice>) -> Finished {
         is_continuing: false,
         write_sets: Vec::new(),
         transcript: std::mem::take(&mut handle.transcript),
+        drops: handle.drops.take(),
         timed_since: None,
         wants_refresh: false,
         refresh: None,
@@ -482,6 +499,7 @@ fn run_with(job: Job, on_slow: Option<&Notice>) -> Finished {
     if run.transcript.record().is_some() && !handle.autocommit() {
         handle.transcript = run.transcript;
     }
+    handle.drops = run.drops.filter(|_| !handle.autocommit());
     let mut write_sets = run.write_sets;
     write_sets.append(&mut handle.db.take_captures());
     run.report.pin(handle.db.pinned().unwrap_or(0));

@@ -1,32 +1,10 @@
 //! Converts values between the wire protocol and SQLite.
 
 use dq_vfs::{BindRef, ColumnRef, Stmt};
-use dq_wire::{ParamsBuf, ValueRef};
+use dq_wire::ValueRef;
 
 use super::TypedNull;
-use super::transcript::Transcript;
 use crate::sql;
-
-pub(super) struct BindFailed;
-
-/// Binds as many values as the statement has parameters; missing ones stay NULL.
-pub(super) fn bind(
-    stmt: &mut Stmt,
-    params: &mut ParamsBuf,
-    transcript: &mut Transcript,
-) -> Result<(), BindFailed> {
-    let mut record = transcript.parameters_of(stmt);
-    for index in 1..=stmt.param_count() {
-        let Some(value) = params.next_value() else {
-            break;
-        };
-        let value = value.map_err(|_| BindFailed)?;
-        record(value);
-        let value = bindable(value).ok_or(BindFailed)?;
-        stmt.bind(index, value).map_err(|_| BindFailed)?;
-    }
-    Ok(())
-}
 
 /// Converts a parameter to the value that SQLite binds. Unix times are rejected, because clients send them as integers.
 pub(crate) fn bindable(value: ValueRef<'_>) -> Option<BindRef<'_>> {
@@ -39,19 +17,6 @@ pub(crate) fn bindable(value: ValueRef<'_>) -> Option<BindRef<'_>> {
         ValueRef::Boolean(b) => BindRef::Integer(i64::from(b != 0)),
         ValueRef::UnixTime(_) => return None,
     })
-}
-
-/// Like [`bind`], but surplus values are an error.
-pub(super) fn bind_query(
-    stmt: &mut Stmt,
-    params: &mut ParamsBuf,
-    transcript: &mut Transcript,
-) -> Result<(), BindFailed> {
-    bind(stmt, params, transcript)?;
-    match params.next_value() {
-        None => Ok(()),
-        Some(_) => Err(BindFailed),
-    }
 }
 
 /// The wire type of a column's values, derived from its declared type.

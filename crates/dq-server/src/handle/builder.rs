@@ -188,11 +188,18 @@ impl NodeBuilder {
         self
     }
 
-    /// Sets whether NULL in a column declared BOOLEAN, DATE, DATETIME or TIMESTAMP is sent as NULL to go-dqlite,
-    /// which by default gets false or an empty date, as from C dqlite 1.18.6. Python and Rust clients always get NULL.
+    /// Sets whether NULL in a column declared BOOLEAN, DATE, DATETIME or TIMESTAMP is sent to go-dqlite as NULL, which is the
+    /// default. Otherwise it gets false or an empty date, as from C dqlite 1.18.6. Python and Rust clients always get NULL.
     /// Use the same value on every node.
     pub fn null_in_typed_columns(mut self, on: bool) -> NodeBuilder {
         self.settings.null_in_typed_columns = on;
+        self
+    }
+
+    /// Keeps the behaviour that programs on C dqlite were written for, where dq has a safer one.
+    #[doc(hidden)]
+    pub fn follow_c_dqlite(mut self) -> NodeBuilder {
+        self.settings.follows_c_dqlite = true;
         self
     }
 

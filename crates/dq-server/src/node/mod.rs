@@ -261,7 +261,9 @@ impl Replica {
         }
         if let Some(leader) = &mut self.leadership.leader {
             leader.forget_empty_queues();
+            leader.answered = self.databases.applied;
         }
+        (self.databases.unanswered).leader_heard(|| self.raft.driver.leader_heard_at());
         self.raft.store_lease(self.now, &mut self.out);
         self.raft.members.cluster.report(&mut self.out);
         self.check_liveness();

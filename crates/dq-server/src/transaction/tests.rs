@@ -264,24 +264,107 @@ fn error_rolls_back_where_the_client_could_not_tell() {
 
 #[test]
 fn python_is_not_led_to_drop_a_transaction_in_silence() {
-    // Whether the failed statement was a query after a write.
-    for (stage, is_query, code, for_python) in [
-        (Stage::None, false, INTERRUPT, INTERRUPT),
-        (Stage::Begun, false, NOMEM, ERROR),
-        (reading(HEAD, false), false, INTERRUPT, ERROR),
-        (WRITING, true, INTERRUPT, ERROR),
-        (WRITING, false, UNIQUE, UNIQUE),
-        (WRITING, false, NOT_LEADER, NOT_LEADER),
-        (Stage::RolledBack, false, FULL, FULL),
-        (Stage::RolledBack, true, IOERR, ERROR),
-        (Stage::RolledBack, true, ABORT_ROLLBACK, ABORT_ROLLBACK),
+    for (stage, code, for_python) in [
+        (Stage::None, INTERRUPT, INTERRUPT),
+        (Stage::Begun, NOMEM, ERROR),
+        (reading(HEAD, false), INTERRUPT, ERROR),
+        (WRITING, INTERRUPT, ERROR),
+        (WRITING, UNIQUE, UNIQUE),
+        (WRITING, NOT_LEADER, NOT_LEADER),
+        (Stage::RolledBack, FULL, ERROR),
+        (Stage::RolledBack, IOERR, ERROR),
+        (Stage::RolledBack, ABORT_ROLLBACK, ERROR),
     ] {
-        let mut transaction = after_job(Stage::None, HEAD, Nothing);
-        run(&mut transaction, stage, |report| {
-            report.fetches(!is_query, true)
-        });
+        let transaction = after_job(stage, HEAD, Nothing);
         let codes = [Driver::Python, Driver::Go, Driver::Other]
             .map(|driver| transaction.error_for(driver, code).0);
-        assert_eq!(codes, [for_python, code, code], "{stage:?}, {is_query}");
+        assert_eq!(codes, [for_python, code, code], "{stage:?}");
+    }
+}
+
+fn pooled(state: PoolState) -> Pooled {
+    Pooled {
+        state,
+        ..Pooled::new(false)
+    }
+}
+
+#[test]
+fn go_continues_no_transaction_that_has_ended() {
+    use PoolState::{CommitFailed, Lost, Reported, Usable};
+    let (run, succeed) = (None, Some(0));
+    let [locked, aborted, elsewhere] = [BUSY_SNAPSHOT, ABORT_ROLLBACK, NOT_LEADER].map(Some);
+    for (before, kind, sql, code, after) in [
+        (Usable, EXEC_SQL, "INSERT", run, Usable),
+        (Lost, EXEC_SQL, "INSERT", locked, Reported),
+        (Lost, PREPARE, "INSERT", locked, Reported),
+        (Lost, EXEC, "BEGIN", locked, Reported),
+        (Lost, EXEC_SQL, "COMMIT; BEGIN", locked, Reported),
+        (Lost, EXEC_SQL, "INSERT; COMMIT", locked, Usable),
+        (Lost, EXEC_SQL, "COMMIT", elsewhere, Lost),
+        (Lost, EXEC, "ROLLBACK", succeed, Usable),
+        (Reported, EXEC_SQL, "INSERT", aborted, Reported),
+        (Reported, EXEC_SQL, "ROLLBACK TO a", aborted, Reported),
+        (Reported, EXEC_SQL, "END", aborted, Usable),
+        (Reported, EXEC_SQL, "ROLLBACK;", succeed, Usable),
+        (Reported, PREPARE, "ROLLBACK", elsewhere, Reported),
+        (Reported, EXEC_SQL, "BEGIN", elsewhere, Reported),
+        (CommitFailed, EXEC_SQL, "INSERT", elsewhere, CommitFailed),
+        (CommitFailed, EXEC_SQL, "COMMIT", elsewhere, CommitFailed),
+        (CommitFailed, PREPARE, "ROLLBACK", run, CommitFailed),
+        (CommitFailed, EXEC, "ROLLBACK", run, Usable),
+        (CommitFailed, EXEC_SQL, "BEGIN", run, Usable),
+    ] {
+        let mut pool = pooled(before);
+        let found = match pool.admit(before == CommitFailed, kind, || Outline::of(sql)) {
+            Admission::Run => run,
+            Admission::Succeed => succeed,
+            Admission::Refuse(why) => Some(why.code),
+        };
+        assert_eq!((found, pool.state), (code, after), "{before:?}, {sql}");
+    }
+}
+
+#[test]
+fn go_repeats_only_what_had_no_effect_and_no_transaction() {
+    let (not_run, unknown) = (NOT_LEADER, LEADERSHIP_LOST);
+    // Whether the request began in a transaction, and whether it has written.
+    for (was_open, has_written, sql, code, on_server, in_library) in [
+        (false, false, "INSERT", not_run, not_run, not_run),
+        (false, true, "INSERT", unknown, IOERR, IOERR),
+        (false, true, "BEGIN; INSERT; END", unknown, IOERR, IOERR),
+        (false, false, "SELECT", unknown, unknown, unknown),
+        (true, false, "INSERT", not_run, BUSY_SNAPSHOT, not_run),
+        (true, false, "SELECT", unknown, BUSY_SNAPSHOT, unknown),
+        (true, true, "INSERT; COMMIT", unknown, IOERR, IOERR),
+        (true, true, "COMMIT", unknown, unknown, unknown),
+        (true, false, "COMMIT", not_run, not_run, not_run),
+        (true, false, "INSERT", UNIQUE, UNIQUE, UNIQUE),
+    ] {
+        let codes = [false, true].map(|follows_c_dqlite| {
+            let mut pool = Pooled::new(follows_c_dqlite);
+            pool.admit(was_open, EXEC_SQL, || Outline::of(sql));
+            let (instead, _) = pool.failed(code, has_written, false, || Outline::of(sql));
+            instead.map_or(code, |why| why.code)
+        });
+        assert_eq!(codes, [on_server, in_library], "{sql}, {was_open}, {code}");
+    }
+}
+
+#[test]
+fn go_leaves_no_transaction_open_that_was_to_commit() {
+    let trigger = "BEGIN; CREATE TRIGGER t AFTER INSERT ON u BEGIN SELECT 1; END";
+    for (sql, is_open, rolls_back) in [
+        ("COMMIT", true, true),
+        ("COMMIT", false, false),
+        ("BEGIN; INSERT; END; PRAGMA optimize", true, true),
+        ("COMMIT; BEGIN; INSERT", true, false),
+        ("INSERT", true, false),
+        (trigger, true, false),
+    ] {
+        let mut pool = pooled(PoolState::Usable);
+        let found = pool.failed(UNIQUE, false, is_open, || Outline::of(sql));
+        assert_eq!(found, (None, rolls_back), "{sql}");
+        assert_eq!(pool.state == PoolState::CommitFailed, rolls_back, "{sql}");
     }
 }

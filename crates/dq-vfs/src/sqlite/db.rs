@@ -16,7 +16,7 @@ use crate::ffi::alloc::Mark;
 use crate::ffi::process;
 use crate::ffi::vfs::PATHNAME_MAX;
 use crate::functions::{Registered, admin, math, random};
-use crate::{Error, InterruptHandle, PAGE_SIZE, PageNo, Version, Vfs};
+use crate::{Error, InterruptHandle, PAGE_SIZE, PageNo, TableName, Version, Vfs};
 
 /// The number of steps (see [`Db::set_notice`]) in which SQLite loads a schema of about 500 tables and indexes, which
 /// takes a few milliseconds. Each object costs about as much time as a thousand steps of a query.
@@ -274,6 +274,15 @@ impl Db {
         Ok(Prepared { stmt, tail })
     }
 
+    /// Returns the table that a DROP TABLE drops, or that an INSERT inserts into, in the current schema. This prepares the
+    /// statement again.
+    pub fn target_table(&mut self, sql: &[u8]) -> Result<Option<TableName>, Error> {
+        (self.handle.enter().shared().effects.target).replace(Some(None));
+        let prepared = self.prepare(sql);
+        let target = self.handle.enter().shared().effects.target.take();
+        prepared.map(|_| target.flatten())
+    }
+
     /// Returns the state of the transaction on the database.
     pub fn txn_state(&self) -> TxnState {
         let entered = self.handle.enter();
@@ -298,17 +307,24 @@ impl Db {
         autocommit && !entered.shared().is_aborted.get()
     }
 
-    /// Switches foreign keys on or off. Unlike the PRAGMA, this works inside a transaction. That must not have written
-    /// yet, or its count of deferred violations would be wrong.
+    /// Switches foreign keys on or off. Unlike the PRAGMA, this works inside a transaction, whose count of deferred
+    /// violations then misses what is changed while they are off.
     pub fn set_foreign_keys(&mut self, on: bool) -> Result<(), Error> {
+        self.configure_foreign_keys(on.into()).map(drop)
+    }
+
+    /// Returns whether foreign keys are on.
+    pub fn has_foreign_keys(&self) -> bool {
+        self.configure_foreign_keys(-1) == Ok(true)
+    }
+
+    /// Sets them unless `value` is negative, and returns whether they are on.
+    fn configure_foreign_keys(&self, value: c_int) -> Result<bool, Error> {
         let entered = self.handle.enter();
-        let (option, none) = (
-            sqlite::SQLITE_DBCONFIG_ENABLE_FKEY,
-            std::ptr::null_mut::<c_int>(),
-        );
+        let (option, mut is_on): (_, c_int) = (sqlite::SQLITE_DBCONFIG_ENABLE_FKEY, 0);
         // SAFETY: the connection is open, and this thread has entered it; the option takes arguments of these types.
-        let rc = unsafe { sqlite::sqlite3_db_config(entered.db(), option, c_int::from(on), none) };
-        entered.check(rc)
+        let rc = unsafe { sqlite::sqlite3_db_config(entered.db(), option, value, &raw mut is_on) };
+        entered.check(rc).map(|()| is_on != 0)
     }
 
     /// Returns whether there may be an attached database.

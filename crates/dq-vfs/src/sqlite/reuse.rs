@@ -1,7 +1,7 @@
 //! Connection reuse: tracks what statements have done to a connection, so that it can be pooled and given to another
 //! client.
 
-use std::cell::{Cell, OnceCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::ffi::{c_int, c_void};
 
 use libsqlite3_sys as sqlite;
@@ -42,11 +42,22 @@ pub struct Actions {
     pub enables_foreign_keys: bool,
 }
 
+/// A table and its schema, such as `main`. Both are in lower case, since SQLite ignores the case of ASCII letters.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct TableName {
+    /// The name of the schema.
+    pub schema: Vec<u8>,
+    /// The name of the table.
+    pub name: Vec<u8>,
+}
+
 /// The effects that statements have had on a connection.
 #[derive(Default)]
 pub(crate) struct StatementEffects {
     /// The actions of the statement that is being prepared.
     pub(super) actions: Cell<Actions>,
+    /// Set while [`Db::target_table`](crate::Db::target_table) prepares a statement, and then gets its table.
+    pub(super) target: RefCell<Option<Option<TableName>>>,
     /// Set once any statement [configures](Actions::configures) the connection.
     is_configured: Cell<bool>,
     /// The value of `sqlite3_total_changes` when the current client took over the connection.
@@ -64,6 +75,19 @@ impl StatementEffects {
         database: Option<&[u8]>,
         in_trigger: bool,
     ) {
+        let names_target = matches!(
+            action,
+            sqlite::SQLITE_INSERT | sqlite::SQLITE_DROP_TABLE | sqlite::SQLITE_DROP_TEMP_TABLE
+        );
+        if names_target
+            && !in_trigger
+            && let Some(target @ None) = &mut *self.target.borrow_mut()
+        {
+            *target = database.zip(details[0]).map(|(schema, name)| TableName {
+                schema: schema.to_ascii_lowercase(),
+                name: name.to_ascii_lowercase(),
+            });
+        }
         let mut actions = self.actions.get();
         match (action, details) {
             (sqlite::SQLITE_INSERT | sqlite::SQLITE_UPDATE | sqlite::SQLITE_DELETE, _) => {

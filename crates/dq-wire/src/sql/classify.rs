@@ -1,7 +1,7 @@
 //! Classifies statements by their keywords, for what the wire protocol cannot tell a client: whether a statement may be
 //! retried, and whether a transaction is open.
 
-use super::{Lexeme, lexemes};
+use super::{Lexeme, ScanState, lexemes};
 
 /// The state of a connection's transaction.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -29,6 +29,50 @@ pub enum Effect {
     Savepoint(String),
     Release(String),
     RollsBackTo(String),
+}
+
+/// How a script begins and ends, as far as transactions are concerned.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Outline {
+    /// The effect of its first statement.
+    pub first: Effect,
+    /// It has exactly one statement.
+    pub is_single: bool,
+    /// It has a COMMIT, and no later statement begins or ends a transaction or a savepoint.
+    pub ends_with_commit: bool,
+}
+
+impl Outline {
+    /// Classifies a script.
+    pub fn of(sql: &str) -> Outline {
+        let last = statements(sql)
+            .map(Effect::of)
+            .filter(|it| *it != Effect::None)
+            .last();
+        let mut statements = statements(sql);
+        let first = statements.next();
+        Outline {
+            first: first.map_or(Effect::None, Effect::of),
+            is_single: first.is_some() && statements.next().is_none(),
+            ends_with_commit: last == Some(Effect::Commits),
+        }
+    }
+}
+
+/// Returns the statements of a script.
+pub fn statements(text: &str) -> impl Iterator<Item = &str> {
+    let mut tokens = lexemes(text.as_bytes()).filter(|(lexeme, _)| !lexeme.is_blank());
+    std::iter::from_fn(move || {
+        let (_, mut span) = tokens.find(|(lexeme, _)| *lexeme != Lexeme::Other(b';'))?;
+        let mut state = ScanState::Start.after(&text[span.clone()]);
+        while state != ScanState::Start
+            && let Some((_, token)) = tokens.next()
+        {
+            span.end = token.end;
+            state = state.after(&text[token]);
+        }
+        Some(&text[span])
+    })
 }
 
 /// What a statement does, judging by its keywords. SQLite still decides whether it has result columns.

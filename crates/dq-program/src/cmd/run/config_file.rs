@@ -236,6 +236,7 @@ fn argument(option: &Arg, name: &str, value: &DeValue<'_>) -> Result<Option<Stri
     let text = match value {
         DeValue::Boolean(on) if is_switch => return Ok(on.then(|| format!("--{name}"))),
         _ if is_switch => return Err(wrong_type("true or false", value)),
+        DeValue::Boolean(on) if parser == TypeId::of::<bool>() => on.to_string(),
         DeValue::Integer(number) if is_number => number.to_string(),
         DeValue::String(text) if is_number && text.parse::<u64>().is_ok() => {
             bail!("write the number without quotes: {name} = {text}");

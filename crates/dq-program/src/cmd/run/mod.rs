@@ -145,10 +145,10 @@ pub(crate) struct Run {
     #[arg(long, help_heading = "SQL", value_name = "FILE", value_delimiter = ',',
           value_parser = OsStringValueParser::new().map(PathBuf::from))]
     extension: Vec<PathBuf>,
-    /// Send NULL in columns declared BOOLEAN, DATE, DATETIME or TIMESTAMP as NULL to go-dqlite too, which by default gets
-    /// false or an empty date, as from C dqlite 1.18.6. Python and Rust clients always get NULL. Use the same setting on
-    /// all nodes.
-    #[arg(long, help_heading = "SQL")]
+    /// Send NULL in columns declared BOOLEAN, DATE, DATETIME or TIMESTAMP to go-dqlite as NULL. With false, it gets false or an
+    /// empty date, as from C dqlite 1.18.6. Python and Rust clients always get NULL. Use the same setting on all nodes.
+    #[arg(long, help_heading = "SQL", value_name = "BOOL", action = clap::ArgAction::Set, num_args = 0..=1,
+          default_value = "true", default_missing_value = "true", value_parser = clap::builder::BoolishValueParser::new())]
     null_in_typed_columns: bool,
 
     /// Memory for database pages, such as 512M or 4G. Pages beyond it spill to a file in the data directory. Default:

@@ -17,6 +17,7 @@
 //! - A transaction is [`Transaction::Unknown`] only until the probe that [`State::answered`] asks for.
 //! - go-dqlite keeps its connection while it is in a transaction, since `database/sql` would repeat the statement on
 //!   another one, where it would commit on its own.
+//! - go-dqlite has no transaction after a failed COMMIT, since its pool reuses the connection without a ROLLBACK.
 
 #[cfg(test)]
 mod tests;
@@ -33,6 +34,8 @@ pub(super) const LOST: &str =
 
 const ROLLED_BACK: &str =
     "the transaction was rolled back after an earlier error: end it with ROLLBACK";
+
+const COMMIT_FAILED: &str = "the transaction was rolled back when its COMMIT failed";
 
 const NOT_COMMITTED: &str =
     "the transaction was rolled back after an earlier error, and nothing of it was committed";
@@ -57,6 +60,9 @@ enum Stage {
     Lost,
     /// The client has been told, and has not ended it yet.
     Reported,
+    /// It was rolled back because go-dqlite's COMMIT has failed. Any request but ROLLBACK or BEGIN gets code 10250, so that the
+    /// pool takes another connection, and a program that meant to go on with this one gets an error.
+    CommitFailed,
 }
 
 /// What becomes of a request that finds no session on the leader, unless it is refused.
@@ -81,12 +87,15 @@ impl State {
 
     /// Returns whether the client may believe that it is in a transaction.
     pub(super) fn is_open(&self) -> bool {
-        self.stage != Stage::None
+        !matches!(self.stage, Stage::None | Stage::CommitFailed)
     }
 
     /// Returns whether the transaction cannot go on. If there is a session on the leader, it has to end.
     pub(super) fn is_lost(&self) -> bool {
-        matches!(self.stage, Stage::Lost | Stage::Reported)
+        matches!(
+            self.stage,
+            Stage::Lost | Stage::Reported | Stage::CommitFailed
+        )
     }
 
     /// Returns the transaction on which the next statement acts.
@@ -95,7 +104,7 @@ impl State {
             Stage::None => Transaction::None,
             Stage::Begun => Transaction::Open(Vec::new()),
             Stage::Live(transaction) => transaction.clone(),
-            Stage::Lost | Stage::Reported => Transaction::Lost,
+            Stage::Lost | Stage::Reported | Stage::CommitFailed => Transaction::Lost,
         }
     }
 
@@ -118,12 +127,14 @@ impl State {
     /// Decides about a script that finds no session on the leader.
     pub(super) fn admit(&mut self, script: &Script) -> Result<Admission, Failure> {
         match script.first {
-            _ if !self.is_open() => {}
+            _ if self.stage == Stage::None => {}
             Effect::RollsBack if script.is_single => return Ok(Admission::AnswerHere),
             // It gets an empty transaction to roll back, so that the rest of the script can run.
             Effect::RollsBack => self.stage = Stage::Begun,
             // As on a node, a new transaction needs no ROLLBACK first.
-            Effect::Begins if self.stage == Stage::Reported => self.stage = Stage::None,
+            Effect::Begins if matches!(self.stage, Stage::Reported | Stage::CommitFailed) => {
+                self.stage = Stage::None
+            }
             _ => {}
         }
         self.resume()
@@ -131,7 +142,8 @@ impl State {
 
     /// The same for a PREPARE. The client can prepare the statements with which it leaves a lost transaction.
     pub(super) fn admit_prepare(&self, script: &Script) -> Result<Admission, Failure> {
-        if self.refuses_as_a_node() && script.is_single && script.after != Transaction::Lost {
+        let is_over = self.refuses_as_a_node() || self.stage == Stage::CommitFailed;
+        if is_over && script.is_single && script.after != Transaction::Lost {
             return Ok(Admission::AnswerHere);
         }
         self.resume()
@@ -143,6 +155,7 @@ impl State {
             Stage::None => Ok(Admission::Forward),
             Stage::Begun => Ok(Admission::BeginAgain),
             Stage::Lost | Stage::Reported => Err(Failure::start_over(LOST)),
+            Stage::CommitFailed => Err(Failure::start_over(COMMIT_FAILED)),
             Stage::Live(_) => unreachable!("a transaction is lost with its session"),
         }
     }
@@ -155,6 +168,10 @@ impl State {
             None if script.only_begins && !self.is_open() => self.stage = Stage::Begun,
             None => self.enter(script.after.clone()),
             Some(_) if script.controls_transaction && (self.is_open() || !script.is_single) => {
+                if self.driver == Driver::Go && script.ends_with_commit {
+                    self.abort(Stage::CommitFailed);
+                    return true;
+                }
                 self.enter(Transaction::Unknown);
             }
             Some(_) => self.enter(self.current()),
@@ -164,7 +181,10 @@ impl State {
 
     /// Records the code with which a BEGIN has failed, if it has, after the script whose code was `failure`.
     pub(super) fn probed(&mut self, refusal: Option<u64>, failure: Option<u64>) {
-        debug_assert!(matches!(self.stage, Stage::Live(_)), "{self:?}");
+        debug_assert!(
+            matches!(self.stage, Stage::Live(_) | Stage::CommitFailed),
+            "{self:?}"
+        );
         match refusal {
             None => self.stage = Stage::None,
             // C dqlite and dq 0.8 keep the transaction of a read that has timed out, and later writes would join it.

@@ -28,7 +28,7 @@ enum Event {
     NoMemory,
 }
 
-const EVENTS: [Event; 32] = [
+const EVENTS: [Event; 35] = [
     Event::Run("BEGIN"),
     Event::Run("BEGIN IMMEDIATE"),
     Event::Run("INSERT"),
@@ -41,6 +41,9 @@ const EVENTS: [Event; 32] = [
     Event::Run("INSERT duplicate"),
     Event::Run("INSERT OR ROLLBACK"),
     Event::Run("SELECT too long"),
+    Event::Run("COMMIT orphans"),
+    Event::Run("BEGIN; INSERT duplicate; COMMIT"),
+    Event::RunAndFail("COMMIT orphans"),
     Event::Run("BEGIN; INSERT"),
     Event::Run("INSERT; COMMIT"),
     Event::Run("COMMIT; INSERT"),
@@ -83,6 +86,7 @@ impl Leader {
             "RELEASE a" => self.stack.truncate(newest?),
             "ROLLBACK TO a" => self.stack.truncate(newest? + 1),
             "INSERT" => {}
+            "COMMIT orphans" if is_open => return Err(CONSTRAINT),
             "INSERT duplicate" => return Err(CONSTRAINT),
             "INSERT OR ROLLBACK" => {
                 self.stack.clear();
@@ -106,6 +110,8 @@ enum Program {
     Lost {
         knows: bool,
     },
+    /// go-dqlite's COMMIT has failed. The program may or may not believe that the transaction is still open.
+    Unsure,
 }
 
 #[derive(Debug, Clone)]
@@ -117,7 +123,7 @@ struct World {
 
 impl World {
     fn apply(&mut self, event: Event) {
-        let was_open = self.program != Program::Outside;
+        let was_open = self.is_open();
         let (sql, done) = match event {
             Event::Failover => {
                 self.fail_over();
@@ -141,10 +147,17 @@ impl World {
         if self.state.is_lost() {
             self.leader = None;
         }
-        let is_lost = matches!(self.program, Program::Lost { .. });
-        assert_eq!(self.state.is_lost(), is_lost);
-        assert_eq!(self.state.is_open(), self.program != Program::Outside);
+        assert_eq!(self.state.is_lost(), self.is_lost());
+        assert_eq!(self.state.is_open(), self.is_open());
         assert_ne!(self.state.current(), Transaction::Unknown);
+    }
+
+    fn is_open(&self) -> bool {
+        !matches!(self.program, Program::Outside | Program::Unsure)
+    }
+
+    fn is_lost(&self) -> bool {
+        matches!(self.program, Program::Lost { .. } | Program::Unsure)
     }
 
     fn fail_over(&mut self) {
@@ -183,7 +196,11 @@ impl World {
         }
         if self.leader.is_none() {
             let admission = self.state.admit(&script);
-            if self.program == (Program::Lost { knows: true }) && sql.starts_with("BEGIN") {
+            let knows = matches!(
+                self.program,
+                Program::Lost { knows: true } | Program::Unsure
+            );
+            if knows && sql.starts_with("BEGIN") {
                 self.program = Program::Outside;
             }
             match admission {
@@ -226,6 +243,11 @@ impl World {
         } else if needs_probe {
             self.state.probed(is_open.then_some(ERROR), failure);
         }
+        // The pool sends no ROLLBACK after a script that was to commit.
+        let was_to_commit = sql.contains("COMMIT") && !sql.ends_with("BEGIN");
+        if failure.is_some() && was_to_commit && self.is_open() && self.state.driver == Driver::Go {
+            self.program = Program::Unsure;
+        }
         // Python takes this code for a rollback, which the proxy has to make true.
         if failure == Some(INTERRUPT) && is_open && self.state.driver == Driver::Python {
             self.program = Program::Lost { knows: true };
@@ -236,9 +258,8 @@ impl World {
     fn check_may_run(&self, sql: &str) {
         let is_open = !self.leader.as_ref().expect("a session").stack.is_empty();
         assert_eq!(is_open, self.program != Program::Outside);
-        let is_lost = matches!(self.program, Program::Lost { .. });
         assert!(
-            !is_lost || sql.starts_with("ROLLBACK;"),
+            !self.is_lost() || sql.starts_with("ROLLBACK;"),
             "a statement of a lost transaction runs"
         );
     }

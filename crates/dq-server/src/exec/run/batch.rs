@@ -21,13 +21,14 @@ use dq_wire::batch::{
     self, Counted, Expectation, Expectations, Options, Parameters, Results, ResultsEncoder,
     ScriptResult, Scripts,
 };
-use dq_wire::codes::wire::{ERROR, NOMEM};
+use dq_wire::codes::wire::{ERROR, NOMEM, RANGE};
 use dq_wire::sql::{Lexeme, lexemes};
 use dq_wire::{ParamsBuf, ValueRef};
 
 use super::{Run, Stepped, UNEXPECTED_ROWS, end_statement, undo};
 use crate::error::{INTERRUPTED, READ_ONLY};
 use crate::exec::handle::{Handle, Prepared};
+use crate::exec::parameters::misnumbered;
 use crate::exec::transcript::Transcript;
 use crate::exec::{INLINE_TEXT_BYTES, Outcome, Rows, Text, TypedNull, bindable};
 use crate::sql::{self, SqlText};
@@ -570,12 +571,17 @@ impl Run<'_> {
             batch.has_writes |= current.writes();
             batch.apply_foreign_keys(&mut handle.db, actions)?;
         }
-        let stmt = batch.text.current.as_mut().map(|current| &mut current.stmt);
-        let bound = batch
-            .script
-            .parameters
-            .bind(stmt, is_last, &mut self.transcript);
-        bound.map_err(|error| Outcome::failed(ERROR, &error.to_string()))
+        let mut stmt = batch.text.current.as_mut().map(|current| &mut current.stmt);
+        let parameters = &mut batch.script.parameters;
+        let taken = parameters.taken;
+        let bound = parameters.bind(stmt.as_deref_mut(), is_last, &mut self.transcript);
+        bound.map_err(|error| Outcome::failed(ERROR, &error.to_string()))?;
+        // A checked batch comes from dq's own client, which may have ordered the values by their names.
+        let is_positional = parameters.named.is_empty() && !batch.options.checked;
+        let why = stmt
+            .filter(|_| is_positional)
+            .and_then(|it| misnumbered(it, taken));
+        why.map_or(Ok(()), |why| Err(Outcome::failed(RANGE, &why)))
     }
 
     /// Runs a statement to its end, and adds its rows to the response.

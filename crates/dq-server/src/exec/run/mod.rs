@@ -3,19 +3,22 @@
 use dq_vfs::{
     Access, Db, MemoryBudget, Notice, SCHEMA_STEPS, Step, Stmt, TxnState, Write, WriteSet,
 };
+use dq_wire::codes::wire::TOOBIG;
 use dq_wire::{RowsEncoder, RowsEnd};
 
 use super::handle::{Handle, Prepared, lookup};
 use super::transcript::Transcript;
-use super::values::{bind, bind_query, row_size};
+use super::values::row_size;
 use super::{
     Call, HUGE_ROWS_BYTES, INLINE_STEPS, NOMEM, Outcome, RETURNING_BYTES, ROW_BYTES_MAX,
     ROWS_JOB_BYTES, ROWS_MESSAGE_BYTES, Refresh, Rights, Rows, STATEMENTS_PER_JOB, Text, TypedNull,
 };
 use crate::sql::{self, SqlText};
 use crate::transaction::{Disclosure, Report, Statement};
+use drops::Drops;
 
 pub(super) mod batch;
+pub(super) mod drops;
 pub(super) mod refresh;
 
 const UNEXPECTED_ROWS: &str = "rows yielded when none expected for EXEC request";
@@ -37,6 +40,8 @@ pub(super) struct Run<'l> {
     pub(super) write_sets: Vec<WriteSet>,
     /// The connection's transcript, for the duration of the job.
     pub(super) transcript: Transcript,
+    /// What the open transaction has dropped, for the duration of the job.
+    pub(super) drops: Option<Box<Drops>>,
     /// The thread's CPU time when a query of the transcript started or resumed.
     pub(super) timed_since: Option<u64>,
     /// The next statement has been postponed until the transaction is refreshed.
@@ -125,9 +130,9 @@ impl Run<'_> {
                     Err(error) => return Outcome::sqlite(error),
                 }
                 if let Some(current) = &mut text.current
-                    && bind(&mut current.stmt, &mut text.params, &mut self.transcript).is_err()
+                    && let Err(outcome) = self.bind(current, &mut text.params, false)
                 {
-                    return Outcome::failed(1, "bind parameters");
+                    return outcome;
                 }
             }
             let Some(current) = &mut text.current else {
@@ -164,9 +169,9 @@ impl Run<'_> {
             return Outcome::failed(12, "no statement with the given id");
         };
         if !call.bound {
-            if bind(&mut prepared.stmt, &mut call.params, &mut self.transcript).is_err() {
+            if let Err(outcome) = self.bind(prepared, &mut call.params, false) {
                 prepared.stmt.clear_bindings();
-                return Outcome::failed(1, "bind parameters");
+                return outcome;
             }
             call.bound = true;
         }
@@ -198,9 +203,9 @@ impl Run<'_> {
                 return Outcome::failed(1, "nonempty statement tail");
             }
             if let Some(current) = &mut text.current
-                && bind_query(&mut current.stmt, &mut text.params, &mut self.transcript).is_err()
+                && let Err(outcome) = self.bind(current, &mut text.params, true)
             {
-                return Outcome::failed(10, "leader exec failed");
+                return outcome;
             }
         }
         let Some(current) = &mut text.current else {
@@ -221,9 +226,9 @@ impl Run<'_> {
             return Outcome::failed(12, "no statement with the given id");
         };
         if !call.bound {
-            if bind_query(&mut prepared.stmt, &mut call.params, &mut self.transcript).is_err() {
+            if let Err(outcome) = self.bind(prepared, &mut call.params, true) {
                 prepared.stmt.clear_bindings();
-                return Outcome::failed(10, "leader exec failed");
+                return outcome;
             }
             call.bound = true;
         }
@@ -315,6 +320,7 @@ impl Run<'_> {
         let is_open = self.is_continuing || !db.autocommit();
         if !is_open {
             self.report.begins_anew();
+            self.drops = None;
             let may_refresh = self.rights.may_refresh && !self.rights.read_only;
             self.transcript.restart(prepared, may_refresh);
         }
@@ -323,7 +329,13 @@ impl Run<'_> {
         self.in_transaction = is_open && !prepared.stmt.actions().controls_transaction;
         self.notice_after(db, INLINE_STEPS);
         self.grant(db, prepared.writes() && self.rights.has_write_lock);
-        Ok(())
+        if Drops::concern(prepared, db) && !self.rights.follows_c_dqlite {
+            self.drops.get_or_insert_default();
+        }
+        match &mut self.drops {
+            Some(drops) => drops.before(db, prepared).map_err(Outcome::sqlite),
+            None => Ok(()),
+        }
     }
 
     /// Starts to measure a query of the transcript.
@@ -346,6 +358,9 @@ impl Run<'_> {
             stepped = prepared.stmt.step();
         }
         self.transcript.add_step(prepared, &stepped);
+        if let Some(drops) = &mut self.drops {
+            drops.after(db, prepared, stepped.is_ok());
+        }
         if stepped.is_ok() && has_made_progress(db, prepared) {
             self.report.disclose(Disclosure::Progress);
         } else {
@@ -428,14 +443,22 @@ impl Run<'_> {
     /// Encodes rows into complete messages until the statement ends or the job has produced enough.
     fn fetch(&mut self, db: &mut Db, prepared: &mut Prepared, rows: &mut Rows) -> Outcome {
         let writes = prepared.writes();
-        self.report.fetches(writes, self.rights.has_write_lock);
         // Enough for a short response, which would otherwise reallocate four times.
         let mut messages = Vec::with_capacity(256);
         let mut stepped = self.first_step(db, prepared, rows);
-        let enough = if writes && !rows.streaming {
-            RETURNING_BYTES
-        } else {
-            ROWS_JOB_BYTES
+        let is_streaming = rows.streaming;
+        // No row of a write is sent if it fails, because go-dqlite's `QueryRow` skips whatever follows the first row.
+        let holds_rows = writes && !is_streaming;
+        // Outside a transaction, it can fail after its last row.
+        let commits = holds_rows && db.autocommit();
+        let enough = match (commits, holds_rows) {
+            (true, _) => RETURNING_BYTES.max(self.rights.values_max / 4),
+            (false, true) => RETURNING_BYTES,
+            (false, false) => ROWS_JOB_BYTES,
+        };
+        let stopped = |outcome, messages| {
+            let messages = if holds_rows { Vec::new() } else { messages };
+            stopped(outcome, messages, is_streaming)
         };
         loop {
             let stmt = &prepared.stmt;
@@ -446,7 +469,7 @@ impl Run<'_> {
                     Stepped::Row if row_size(&prepared.stmt) > ROW_BYTES_MAX => {
                         undo(db, &mut prepared.stmt);
                         let outcome = Outcome::failed(18, "string or blob too big");
-                        return stopped(outcome, batch.discard(), rows.streaming);
+                        return stopped(outcome, batch.discard());
                     }
                     Stepped::Row => {
                         batch.push_values(
@@ -458,7 +481,7 @@ impl Run<'_> {
                         if MemoryBudget::was_exceeded() {
                             undo(db, &mut prepared.stmt);
                             let outcome = Outcome::failed(NOMEM, "out of memory");
-                            return stopped(outcome, batch.discard(), rows.streaming);
+                            return stopped(outcome, batch.discard());
                         }
                     }
                     Stepped::Done => {
@@ -469,7 +492,7 @@ impl Run<'_> {
                         };
                     }
                     Stepped::Stop(outcome) => {
-                        return stopped(outcome, batch.discard(), rows.streaming);
+                        return stopped(outcome, batch.discard());
                     }
                 }
                 if batch.len() >= ROWS_MESSAGE_BYTES {
@@ -479,6 +502,14 @@ impl Run<'_> {
             }
             messages = batch.finish(RowsEnd::Part);
             let is_enough = messages.len() >= enough;
+            if is_enough && commits {
+                undo(db, &mut prepared.stmt);
+                let message = format!(
+                    "outside a transaction, a write can return up to {} MiB of rows: run it between BEGIN and COMMIT",
+                    enough >> 20
+                );
+                return Outcome::failed(TOOBIG, &message);
+            }
             if is_enough && (writes || messages.len() < HUGE_ROWS_BYTES) {
                 break;
             }

@@ -11,6 +11,7 @@ use dq_vfs::{PageNo, Version, Vfs};
 
 use super::leader::Leader;
 use super::leader::head::Head;
+use super::request::repeats::Unanswered;
 use super::sessions::connection::ConnId;
 use crate::transaction::Transaction;
 use apply::{Databases, EntryError, Frames, Unfinished};
@@ -51,6 +52,7 @@ pub(crate) struct DatabaseRegistry {
     /// The versions that readers have pinned.
     pub(crate) pins: PinTracker,
     pub(crate) outcomes: Outcomes,
+    pub(crate) unanswered: Unanswered,
 }
 
 /// Returns the size of those of these databases that have been written, in bytes.
@@ -78,6 +80,7 @@ impl DatabaseRegistry {
             arrived: Vec::new(),
             pins: PinTracker::default(),
             outcomes: Outcomes::default(),
+            unanswered: Unanswered::default(),
         };
         if let Some(meta) = snapshot {
             node.applied = meta.index;

@@ -167,6 +167,13 @@ impl Head {
         }
     }
 
+    /// Adds the hash of go-dqlite's request for the transaction that was just published.
+    pub(crate) fn add_hash(&mut self, answered: u64, id: ConnId, hash: u64) {
+        if let Some(batch) = self.batches.back_mut() {
+            batch.receipts.push_hash(answered, id, hash);
+        }
+    }
+
     /// Adds the response to a request's receipt. Only the last batch will do, since it commits after everything that the
     /// response depends on. A request that went on after its last commit may be too late for that.
     pub(crate) fn complete_receipt(&mut self, write: WriteId, response: &[u8]) {

@@ -112,6 +112,11 @@ impl Replica {
         }
         leader.serving = true;
         leader.serving_since = self.now;
+        let unanswered = self.databases.unanswered.take_previous();
+        // Before a transfer, the former leader has answered everything.
+        if self.leadership.transfer.offered_term != self.raft.driver.term() {
+            leader.unanswered = unanswered;
+        }
         let waiting = std::mem::take(&mut leader.awaiting_start);
         self.raft.correct_address(self.now, &self.settings);
         for id in waiting {
@@ -147,7 +152,7 @@ impl Replica {
                 .and_then(|session| leader.heads.get(&session.database))
                 .map_or(0, |head| head.proposed);
             let reads_on = conn.is_read_only();
-            if !reads_on && let Some(session) = conn.session.take() {
+            if !reads_on && let Some(session) = conn.end_session() {
                 session.interrupt.end();
                 self.databases.left(conn.id, &session.database);
             }

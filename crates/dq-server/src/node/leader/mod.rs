@@ -40,6 +40,10 @@ pub(crate) struct Leader {
     pub(crate) serving: bool,
     /// Since when, in milliseconds.
     pub(crate) serving_since: u64,
+    /// The hashes of the former leader's writes that go-dqlite may send again.
+    pub(crate) unanswered: Vec<u64>,
+    /// The responses for the entries up to this index were sent in earlier turns.
+    pub(crate) answered: u64,
     /// The databases that sessions may write, by name.
     pub(crate) heads: BTreeMap<Bytes, Head>,
     /// The databases whose write lock has waiters or is reserved for the holder that this leader has taken it from, or

@@ -156,6 +156,7 @@ impl Replica {
         self.databases.applied = entry.index;
         self.databases.snapshots.applied(entry);
         self.databases.unfinished.see_term(entry.term);
+        self.databases.unanswered.see_term(entry.term);
         match entry.kind {
             EntryKind::Command => {}
             EntryKind::Barrier => return self.record_eviction(entry),
@@ -246,7 +247,10 @@ impl Replica {
         };
         let applied = self.databases.apply(entry.term, frames)?;
         Ok(applied.map(|(name, version)| {
-            self.record_receipts(&name, trailer(&entry.payload.to_bytes()));
+            let bytes = entry.payload.to_bytes();
+            let trailer = trailer(&bytes);
+            self.record_receipts(&name, trailer);
+            (self.databases.unanswered).record(self.now, entry.index, trailer);
             self.databases.unannounced.insert(name.clone(), version);
             name
         }))

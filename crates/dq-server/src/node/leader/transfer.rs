@@ -14,6 +14,7 @@
 //! - A request is only rejected as not executed if no part of it has executed or will ever be proposed.
 //! - The wait is bounded. Requests still in flight after that fail as they do on any loss of leadership.
 //! - The open transactions of page clients count as work in flight. Those that take too long resume on another node.
+//! - A stop waits for go-dqlite's transactions too, whose next statements would otherwise commit on another connection.
 //! - An idle node proceeds within the same loop iteration.
 //!
 //! A follower that has just lost its leader holds LEADER requests for up to 750 ms. If it named the dead leader, or none,
@@ -185,8 +186,8 @@ impl Replica {
 /// How long running statements get to finish. Slower ones are rolled back.
 const STATEMENT_MS: u64 = 500;
 
-/// How long the open transactions of page clients get to finish.
-const PAGE_TRANSACTION_MS: u64 = 2_000;
+/// How long open transactions get to finish, or to learn that they are lost.
+const TRANSACTION_MS: u64 = 2_000;
 
 /// How long executed writes get to commit.
 const COMMIT_MS: u64 = 3_000;
@@ -196,7 +197,7 @@ const COMMIT_MS: u64 = 3_000;
 const REFUSE_MS: u64 = 50;
 
 // These count from the same moment, and a statement or a transaction that finishes still has to commit.
-const _: () = assert!(STATEMENT_MS <= PAGE_TRANSACTION_MS && PAGE_TRANSACTION_MS < COMMIT_MS);
+const _: () = assert!(STATEMENT_MS <= TRANSACTION_MS && TRANSACTION_MS < COMMIT_MS);
 
 /// What happens once in-flight work has drained.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -296,8 +297,8 @@ impl Replica {
         let leader = self.leadership.leader.as_ref();
         let until = if leader.is_some_and(Leader::has_uncommitted) {
             since + COMMIT_MS
-        } else if self.has_page_transactions(next) {
-            since + PAGE_TRANSACTION_MS
+        } else if self.has_open_transactions(next) {
+            since + TRANSACTION_MS
         } else if self.has_work_in_flight(next) {
             since + STATEMENT_MS
         } else if next == AfterQuiesce::Stop {
@@ -322,11 +323,14 @@ impl Replica {
         next == AfterQuiesce::Stop
     }
 
-    /// Returns whether a page client would lose its lock or its pin. Read-only sessions survive a transfer.
-    fn has_page_transactions(&self, next: AfterQuiesce) -> bool {
+    /// Returns whether a page client would lose its lock or its pin, or go-dqlite the connection of its transaction. Read-only
+    /// sessions survive a transfer, and so do connections.
+    fn has_open_transactions(&self, next: AfterQuiesce) -> bool {
         let sessions = self.sessions.iter();
         let mut ending = sessions.filter(|conn| next == AfterQuiesce::Stop || !conn.is_read_only());
-        ending.any(|conn| self.is_in_page_transaction(conn))
+        ending.any(|conn| {
+            self.is_in_page_transaction(conn) || next == AfterQuiesce::Stop && conn.must_stay_open()
+        })
     }
 
     /// Returns whether a request still has to finish. A stop waits for all requests, a transfer only for those that may

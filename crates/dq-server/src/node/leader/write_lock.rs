@@ -701,7 +701,7 @@ impl Replica {
         }
     }
 
-    /// Closes connections that block other writers for too long by idling in a transaction or not reading their rows. A
+    /// Evicts the clients that block other writers for too long by idling in a transaction or not reading their rows. A
     /// plain rollback would not be safe, because the client could mistake its later statements for part of the
     /// transaction.
     pub(crate) fn end_idle_transactions(&mut self) {
@@ -728,8 +728,13 @@ impl Replica {
                 Some(State::Sending(_)) => "it did not read the rows of its statement",
                 Some(_) => continue,
             };
+            let action = if conn.request.is_none() && conn.must_stay_open() {
+                "rolled back the transaction"
+            } else {
+                "closed the connection"
+            };
             log::warn!(
-                "node {}: closed the connection of {}: {why} for {timeout_ms} ms while others waited to write",
+                "node {}: {action} of {}: {why} for {timeout_ms} ms while others waited to write",
                 self.settings.id,
                 conn.origin
             );

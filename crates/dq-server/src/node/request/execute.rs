@@ -35,6 +35,11 @@ impl Leadership {
     ) {
         if let Some(leader) = &mut self.leader {
             leader.pipeline.executed(name, pages);
+            if let Some(hash) = conn.go.as_ref().and_then(|go| go.hash)
+                && let Some(head) = leader.heads.get_mut(name)
+            {
+                head.add_hash(leader.answered, conn.id, hash);
+            }
         }
         if let Some(write) = conn.write_id()
             && let Some(head) = self.head(name)
@@ -161,6 +166,7 @@ impl Replica {
             refuse,
             inline,
             typed_null: session.typed_null,
+            follows_c_dqlite: self.settings.follows_c_dqlite,
             values_max: usize::MAX,
             time_slice: Duration::ZERO,
             cpu_clock: None,
@@ -356,7 +362,9 @@ impl Replica {
         self.cancel_request(conn);
         if !conn.gone {
             let message = [message, super::response::rollback_advice(conn, code)].concat();
-            self.refuse(conn, super::batch::failure_code(conn, code), &message);
+            let instead = self.go_request_failed(conn, code);
+            let (code, message) = instead.unwrap_or((code, &message));
+            self.refuse(conn, super::batch::failure_code(conn, code), message);
         }
         self.sessions.finish_request(&self.settings, conn);
     }
@@ -449,11 +457,14 @@ impl Replica {
         size: usize,
     ) {
         let read_only = conn.is_read_only();
-        if self.leadership.leader.is_none() && !read_only || self.leadership.is_stopping() {
-            return self.refuse_with(conn, &NOT_LEADER);
-        }
         if conn.session.as_ref().is_some_and(|session| session.is_void) {
             self.close_session(conn);
+        }
+        if conn.go.is_some() && !self.admit_go_request(conn, &work) {
+            return;
+        }
+        if self.leadership.leader.is_none() && !read_only || self.leadership.is_stopping() {
+            return self.refuse_with(conn, &NOT_LEADER);
         }
         let session = match &conn.session {
             Some(session) if db == 0 && session.pages.is_none() => session,

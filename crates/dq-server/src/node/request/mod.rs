@@ -30,12 +30,14 @@ pub(crate) mod admin;
 pub(crate) mod batch;
 pub(crate) mod execute;
 mod fence;
+pub(crate) mod go_client;
 pub(crate) mod interrupt;
 mod local_reads;
 pub(crate) mod open;
 pub(crate) mod pages;
 pub mod read_confirmation;
 pub(crate) mod receipts;
+pub(crate) mod repeats;
 pub(crate) mod response;
 pub(crate) mod resume;
 

@@ -12,6 +12,7 @@ use dq_wire::pages::{PAGE_SESSION_ID, VFS_PAGES};
 use dq_wire::receipts::SessionId;
 use dq_wire::response::Response;
 
+use super::go_client::GoClient;
 use super::interrupt::DISCONNECT_GRACE_MS;
 use super::read_confirmation::SESSION_READS;
 use super::receipts::ReceiptSession;
@@ -97,7 +98,7 @@ impl OpenRequest {
         let typed_null = if vfs == VFS_PLAIN_NULL {
             TypedNull::Exact
         } else if null_in_typed_columns || driver == Driver::Python {
-            // The Python packages expect NULL. go-dqlite's programs may rely on C dqlite's substitutes.
+            // The Python packages always expect NULL. go-dqlite's programs may rely on C dqlite's substitutes.
             TypedNull::Null
         } else {
             TypedNull::Default
@@ -136,7 +137,8 @@ impl Replica {
         if conn.session.is_some() {
             return self.refuse(conn, 5, "a database for this connection is already open");
         }
-        match OpenRequest::new(name, flags, vfs, self.settings.null_in_typed_columns) {
+        let sends_null = self.settings.null_in_typed_columns && !self.settings.follows_c_dqlite;
+        match OpenRequest::new(name, flags, vfs, sends_null) {
             Ok(mut opening) => {
                 opening.id = id.filter(|_| !opening.read_only && !opening.for_pages);
                 let state = State::AwaitingLeader(Task::Open(opening));
@@ -187,6 +189,9 @@ impl Replica {
         }
         self.sessions.opened += 1;
         let term = self.raft.driver.term();
+        // A proxy asks for receipts, and needs the true codes.
+        let is_go = opening.driver == Driver::Go && opening.id.is_none() && !read_only;
+        conn.go = is_go.then(|| GoClient::new(self.settings.follows_c_dqlite));
         conn.session = Some(Session {
             serial: self.sessions.opened,
             database: name,
@@ -241,7 +246,7 @@ impl Replica {
 
     /// Closes the connection's database.
     pub(crate) fn leave_database(&mut self, conn: &mut Conn) {
-        let Some(name) = conn.session.take().map(|session| session.database) else {
+        let Some(name) = conn.end_session().map(|session| session.database) else {
             return;
         };
         let (id, name) = (conn.id, &name);

@@ -223,7 +223,12 @@ impl Replica {
     }
 
     /// Encodes the outcome of a job that completed the request or produced some of its rows.
-    fn reply(&mut self, conn: &Conn, name: &Bytes, outcome: Outcome) -> Option<EncodedResponse> {
+    fn reply(
+        &mut self,
+        conn: &mut Conn,
+        name: &Bytes,
+        outcome: Outcome,
+    ) -> Option<EncodedResponse> {
         let mut last = true;
         let mut failure = None;
         let mut bytes = Vec::new();
@@ -270,6 +275,9 @@ impl Replica {
                 bytes = messages;
                 let mut message = self.record_failure(conn, name, code, message);
                 message.extend(rollback_advice(conn, code).as_bytes());
+                if let Some((instead, why)) = self.go_request_failed(conn, code) {
+                    (code, message) = (instead, why.into());
+                }
                 encode_failure(conn, code, &message, &mut bytes);
             }
             Outcome::Yield

@@ -105,7 +105,7 @@ impl Replica {
         }
     }
 
-    /// Closes a connection, and keeps its client from resuming its transaction on this or any later leader.
+    /// Closes a connection unless it [must stay open](Conn::must_stay_open), and keeps its client from resuming its transaction on this or any later leader.
     pub(crate) fn evict(&mut self, conn: &mut Conn) {
         if let Some(id) = conn.commit_id() {
             let applied = self.databases.applied;
@@ -117,7 +117,9 @@ impl Replica {
                 log::debug!("node {node}: cannot replicate an eviction: {error}");
             }
         }
-        self.abort_connection(conn);
+        if !self.end_go_transaction(conn) {
+            self.abort_connection(conn);
+        }
     }
 
     /// Records the eviction in an applied barrier, if it has one.

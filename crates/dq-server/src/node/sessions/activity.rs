@@ -149,7 +149,9 @@ impl Replica {
             if waits_for_client && other.pages().is_some() {
                 node.cancel_page_transaction(other);
             } else if waits_for_client {
-                node.abort_connection(other);
+                if !node.end_go_transaction(other) {
+                    node.abort_connection(other);
+                }
             } else if let Some(request) = &mut other.request {
                 request.is_cancelled = true;
                 node.sessions.schedule_check(other, node.now);

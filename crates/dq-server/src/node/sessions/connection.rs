@@ -23,6 +23,7 @@ use crate::node::raft::cluster_identity::PeerIdentity;
 use crate::node::raft::inbound::Receiving;
 use crate::node::request::access::Access;
 use crate::node::request::admin::Dump;
+use crate::node::request::go_client::GoClient;
 use crate::node::request::pages::PageSession;
 use crate::node::request::receipts::ReceiptSession;
 use crate::node::request::{Request, State};
@@ -127,6 +128,8 @@ pub struct Conn {
     pub dumped: Option<Dump>,
     /// The open database.
     pub session: Option<Session>,
+    /// Set if go-dqlite has opened a database, unless it did so through a proxy.
+    pub go: Option<GoClient>,
     /// The request in flight.
     pub request: Option<Request>,
 }

@@ -246,7 +246,12 @@ impl Replica {
             .max_by_key(|conn| conn.counted.sqlite)
             .unwrap_or(largest);
         self.with(closed.id, |node, conn| {
-            node.shed(conn, "prepared statements and schemas")
+            let of = "prepared statements and schemas";
+            if node.end_go_transaction(conn) {
+                node.log_shedding(conn, "rolled back the transaction", of);
+            } else {
+                node.shed(conn, of);
+            }
         });
         true
     }
@@ -275,13 +280,17 @@ impl Replica {
         self.refuse_with(conn, &REQUEST_MEMORY_FULL);
     }
 
-    /// Closes a connection. Its request in flight has not written anything, and is cancelled.
-    fn shed(&mut self, conn: &mut Conn, of: &str) {
+    fn log_shedding(&self, conn: &Conn, action: &str, of: &str) {
         log::warn!(
-            "node {}: closed the connection of {}: {of} have reached --client-memory-mib",
+            "node {}: {action} of {}: {of} have reached --client-memory-mib",
             self.settings.id,
             conn.origin
         );
+    }
+
+    /// Closes a connection. Its request in flight has not written anything, and is cancelled.
+    fn shed(&mut self, conn: &mut Conn, of: &str) {
+        self.log_shedding(conn, "closed the connection", of);
         self.close_session(conn);
         if conn.has_written {
             // The result may still be in the send queue.

@@ -1,0 +1,313 @@
+//! Keeps DROP TABLE from changing the rows of other tables.
+//!
+//! With foreign keys on, SQLite deletes a table's rows before it drops the table, and that cascades. Migration tools change a
+//! column by copying its table and dropping the old one, and they expect SQLite's default, in which foreign keys are off. So if
+//! rows of other tables refer to a table:
+//!
+//! - It is dropped with foreign keys off, and the commit fails if those rows are orphans by then. Outside a transaction they
+//!   would be at once, so the statement is refused.
+//! - A migration that expects the cascade and restores those rows itself would double them. So the rest of the transaction
+//!   cannot insert into a table that the cascade would have reached, unless it has emptied that table.
+//!
+//! Any other drop runs as in SQLite, which keeps its count of deferred violations right.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use dq_vfs::{BindRef, ColumnRef, Db, Error, Step, TableName};
+use dq_wire::codes::{CONSTRAINT, CONSTRAINT_FOREIGNKEY, ERROR};
+use dq_wire::sql::{Effect, Transaction};
+
+use crate::exec::handle::Prepared;
+
+/// The number of orphans that a foreign key to another table may have.
+const UNAFFECTED: i64 = i64::MAX;
+
+/// What the open transaction has dropped.
+#[derive(Debug, Default)]
+pub(in crate::exec) struct Drops {
+    done: Vec<Dropped>,
+    /// The drop that is running, with foreign keys off.
+    running: Option<Dropped>,
+    /// The open savepoints, if the first of them has begun the transaction. Releasing that one commits.
+    savepoints: Vec<String>,
+    /// What they become if the running statement succeeds.
+    next_savepoints: Vec<String>,
+}
+
+/// A table that was dropped while rows referred to it. All names are in lower case.
+#[derive(Debug)]
+struct Dropped {
+    table: TableName,
+    /// The schema's version before the drop.
+    schema_version: i64,
+    /// How many orphans each foreign key may have at the commit, by its child and parent. That is as many as before, since data
+    /// from a SQLite file often has some, or [`UNAFFECTED`]. A key that is not listed has been renamed since, and may have none.
+    orphans: BTreeMap<(Vec<u8>, Vec<u8>), i64>,
+    /// The tables from which SQLite would have deleted rows.
+    spared: BTreeSet<Vec<u8>>,
+}
+
+#[derive(Debug)]
+struct ForeignKey {
+    child: Vec<u8>,
+    parent: Vec<u8>,
+    columns: Vec<Vec<u8>>,
+    cascades: bool,
+}
+
+impl Drops {
+    /// Returns whether a transaction has to be followed from this statement on.
+    pub(super) fn concern(prepared: &Prepared, db: &Db) -> bool {
+        prepared.is_drop || prepared.stmt.actions().controls_savepoint && db.autocommit()
+    }
+
+    /// Refuses a statement, or readies the connection for it. After its first step, [`Drops::after`] has to be called.
+    pub(super) fn before(&mut self, db: &mut Db, prepared: &Prepared) -> Result<(), Error> {
+        // Nothing runs in an aborted transaction, nor under EXPLAIN.
+        if db.is_aborted() || prepared.has_columns && !prepared.writes() {
+            return Ok(());
+        }
+        let (actions, sql) = (prepared.stmt.actions(), prepared.stmt.sql());
+        if prepared.is_drop {
+            self.begin_drop(db, sql)
+        } else if actions.inserts && !actions.changes_schema {
+            self.check_insert(db, sql)
+        } else if actions.controls_transaction && !actions.begins && !actions.rolls_back {
+            self.check_commit(db)
+        } else if actions.controls_savepoint && (db.autocommit() || !self.savepoints.is_empty()) {
+            let before = match &self.savepoints[..] {
+                [] => Transaction::None,
+                names => Transaction::Open(names.to_vec()),
+            };
+            match Effect::of(&String::from_utf8_lossy(sql)).on(before) {
+                Transaction::Open(names) => self.next_savepoints = names,
+                _ => self.check_commit(db)?,
+            }
+            Ok(())
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Records what a step has done.
+    pub(super) fn after(&mut self, db: &mut Db, prepared: &Prepared, has_succeeded: bool) {
+        let savepoints = std::mem::take(&mut self.next_savepoints);
+        if let Some(dropped) = self.running.take() {
+            let is_on = db.set_foreign_keys(true);
+            is_on.expect("SQLite knows the option, with which they were switched off");
+            self.done.extend(has_succeeded.then_some(dropped));
+        } else if has_succeeded && prepared.stmt.actions().controls_savepoint {
+            if !savepoints.is_empty() {
+                self.savepoints = savepoints;
+            }
+            // ROLLBACK TO may have undone a drop. If the version cannot be read, checking needlessly is the safe side.
+            self.done.retain(|dropped| {
+                let version = schema_version(db, &dropped.table.schema);
+                !version.is_ok_and(|version| version <= dropped.schema_version)
+            });
+        }
+    }
+
+    fn begin_drop(&mut self, db: &mut Db, sql: &[u8]) -> Result<(), Error> {
+        let Some(table) = db.target_table(sql)?.filter(|_| db.has_foreign_keys()) else {
+            return Ok(());
+        };
+        let keys = foreign_keys(db, &table.schema)?;
+        let mut first_child = None;
+        for key in &keys {
+            if key.parent == table.name
+                && key.child != table.name
+                && key.is_used(db, &table.schema)?
+            {
+                first_child = Some(&key.child);
+                break;
+            }
+        }
+        let Some(child) = first_child else {
+            return Ok(());
+        };
+        if !has_rows(db, &table, &[])? {
+            return Ok(());
+        }
+        if db.autocommit() {
+            let [table, child] = [&table.name, child].map(|name| String::from_utf8_lossy(name));
+            return Err(Error {
+                code: CONSTRAINT_FOREIGNKEY,
+                message: format!(
+                    "FOREIGN KEY constraint failed: rows of {child} refer to {table}. To rebuild {table}, put all steps \
+                     between BEGIN and COMMIT. To remove it, first run DELETE FROM {table}, or drop {child}"
+                )
+                .into(),
+            });
+        }
+        let mut spared = BTreeSet::new();
+        let mut parents = vec![&table.name];
+        while let Some(parent) = parents.pop() {
+            for key in keys.iter().filter(|it| it.cascades && it.parent == *parent) {
+                let is_new = key.child != table.name && !spared.contains(&key.child);
+                if is_new && key.is_used(db, &table.schema)? {
+                    spared.insert(key.child.clone());
+                    parents.push(&key.child);
+                }
+            }
+        }
+        let mut orphans = BTreeMap::new();
+        for key in keys {
+            let count = if key.parent == table.name {
+                match key.orphans(db, &table.schema) {
+                    // The parent has no unique key, which the migration may be about to add.
+                    Err(Error { code: ERROR, .. }) => 0,
+                    count => count?,
+                }
+            } else {
+                UNAFFECTED
+            };
+            orphans.insert((key.child, key.parent), count);
+        }
+        let dropped = Dropped {
+            schema_version: schema_version(db, &table.schema)?,
+            orphans,
+            spared,
+            table,
+        };
+        db.set_foreign_keys(false)?;
+        self.running = Some(dropped);
+        Ok(())
+    }
+
+    fn check_insert(&mut self, db: &mut Db, sql: &[u8]) -> Result<(), Error> {
+        if self.done.iter().all(|dropped| dropped.spared.is_empty()) {
+            return Ok(());
+        }
+        let Some(target) = db.target_table(sql)? else {
+            return Ok(());
+        };
+        for Dropped { table, spared, .. } in &mut self.done {
+            if table.schema != target.schema || !spared.contains(&target.name) {
+                continue;
+            }
+            if has_rows(db, &target, &[])? {
+                let [table, child] = [table, &target].map(|it| String::from_utf8_lossy(&it.name));
+                return Err(Error {
+                    code: CONSTRAINT,
+                    message: format!(
+                        "cannot insert into {child} in the transaction that has dropped {table}, because {child} has kept \
+                         its rows. If the insert restores them, leave it out. Otherwise run it before the drop or after the COMMIT"
+                    )
+                    .into(),
+                });
+            }
+            spared.remove(&target.name);
+        }
+        Ok(())
+    }
+
+    fn check_commit(&self, db: &mut Db) -> Result<(), Error> {
+        let schemas: BTreeSet<_> = self.done.iter().map(|it| &it.table.schema).collect();
+        for schema in schemas {
+            for key in foreign_keys(db, schema)? {
+                let names = (key.child.clone(), key.parent.clone());
+                let drops = self.done.iter().filter(|it| it.table.schema == *schema);
+                let limits = drops.map(|it| (it.orphans.get(&names).map_or(0, |count| *count), it));
+                if let Some((limit, dropped)) = limits.min_by_key(|it| it.0)
+                    && limit != UNAFFECTED
+                    && key.orphans(db, schema)? > limit
+                {
+                    let [table, child, parent] = [&dropped.table.name, &key.child, &key.parent]
+                        .map(|name| String::from_utf8_lossy(name));
+                    return Err(Error {
+                        code: CONSTRAINT_FOREIGNKEY,
+                        message: format!(
+                            "FOREIGN KEY constraint failed: after DROP TABLE {table}, rows of {child} refer to rows that \
+                             {parent} does not have. Copy those rows too, or run DELETE FROM {table} before the drop"
+                        )
+                        .into(),
+                    });
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+impl ForeignKey {
+    /// Returns whether a row of the child refers to anything.
+    fn is_used(&self, db: &mut Db, schema: &[u8]) -> Result<bool, Error> {
+        let child = TableName {
+            schema: schema.to_vec(),
+            name: self.child.clone(),
+        };
+        has_rows(db, &child, &self.columns)
+    }
+
+    /// Counts the references from its child to rows that its parent does not have.
+    fn orphans(&self, db: &mut Db, schema: &[u8]) -> Result<i64, Error> {
+        // The check fails on a parent without a unique key, even if there is nothing to check.
+        if !self.is_used(db, schema)? {
+            return Ok(0);
+        }
+        let sql =
+            b"SELECT count(*) FROM pragma_foreign_key_check(?, ?) WHERE parent = ? COLLATE NOCASE";
+        number(db, sql, &[&self.child, schema, &self.parent])
+    }
+}
+
+fn foreign_keys(db: &mut Db, schema: &[u8]) -> Result<Vec<ForeignKey>, Error> {
+    // The search spares most tables a PRAGMA of their own.
+    let sql = [
+        b"SELECT t.name, k.[table], k.[from], k.seq, k.on_delete FROM ",
+        &quoted(schema)[..],
+        b".sqlite_master t, pragma_foreign_key_list(t.name, ?) k WHERE t.type = 'table' AND instr(lower(t.sql), 'references')",
+    ];
+    let mut stmt = db.prepare(&sql.concat())?.stmt.expect("it is a statement");
+    stmt.bind(1, BindRef::Text(schema))?;
+    let mut keys: Vec<ForeignKey> = Vec::new();
+    while stmt.step()? == Step::Row {
+        let text = |at| match stmt.column(at) {
+            ColumnRef::Text(text) => text.to_ascii_lowercase(),
+            _ => Vec::new(),
+        };
+        match keys.last_mut() {
+            Some(key) if stmt.column(3) != ColumnRef::Integer(0) => key.columns.push(text(2)),
+            _ => keys.push(ForeignKey {
+                child: text(0),
+                parent: text(1),
+                columns: vec![text(2)],
+                cascades: text(4) == b"cascade",
+            }),
+        }
+    }
+    Ok(keys)
+}
+
+/// Returns whether a table has a row in which none of these columns is NULL.
+fn has_rows(db: &mut Db, table: &TableName, columns: &[Vec<u8>]) -> Result<bool, Error> {
+    let (schema, name) = (quoted(&table.schema), quoted(&table.name));
+    let mut sql = [b"SELECT 1 FROM ", &schema[..], b".", &name, b" WHERE 1"].concat();
+    for column in columns {
+        sql.extend([b" AND ", &quoted(column)[..], b" NOT NULL"].concat());
+    }
+    Ok(number(db, &sql, &[])? == 1)
+}
+
+fn schema_version(db: &mut Db, schema: &[u8]) -> Result<i64, Error> {
+    let sql = [b"PRAGMA ", &quoted(schema)[..], b".schema_version"].concat();
+    number(db, &sql, &[])
+}
+
+/// Returns the first value of a query, or 0 if it has no row.
+fn number(db: &mut Db, sql: &[u8], texts: &[&[u8]]) -> Result<i64, Error> {
+    let mut stmt = db.prepare(sql)?.stmt.expect("it is a statement");
+    for (index, text) in (1..).zip(texts) {
+        stmt.bind(index, BindRef::Text(text))?;
+    }
+    Ok(match (stmt.step()? == Step::Row).then(|| stmt.column(0)) {
+        Some(ColumnRef::Integer(number)) => number,
+        _ => 0,
+    })
+}
+
+fn quoted(name: &[u8]) -> Vec<u8> {
+    let parts: Vec<_> = name.split(|byte| *byte == b'"').collect();
+    [b"\"", &parts.join(&b"\"\""[..])[..], b"\""].concat()
+}
