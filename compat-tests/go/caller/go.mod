@@ -4,6 +4,7 @@ go 1.20
 
 require (
 	github.com/canonical/go-dqlite v1.11.5
+	github.com/canonical/go-dqlite/v2 v2.0.1
 	github.com/canonical/go-dqlite/v3 v3.0.4
 	gorm.io/driver/sqlite v1.6.0
 	gorm.io/gorm v1.31.2

@@ -23,6 +23,8 @@ import (
 
 	client1 "github.com/canonical/go-dqlite/client"
 	driver1 "github.com/canonical/go-dqlite/driver"
+	client2 "github.com/canonical/go-dqlite/v2/client"
+	driver2 "github.com/canonical/go-dqlite/v2/driver"
 	client3 "github.com/canonical/go-dqlite/v3/client"
 	driver3 "github.com/canonical/go-dqlite/v3/driver"
 	"gorm.io/driver/sqlite"
@@ -45,20 +47,28 @@ type target interface {
 type program struct {
 	db     *sql.DB
 	tx     *sql.Tx
+	kept   *sql.Stmt
 	target target
 }
 
 func newDriver(name string, servers []string) (driver.Driver, error) {
 	var nodes1 []client1.NodeInfo
+	var nodes2 []client2.NodeInfo
 	var nodes3 []client3.NodeInfo
 	for _, address := range servers {
 		nodes1 = append(nodes1, client1.NodeInfo{Address: address})
+		nodes2 = append(nodes2, client2.NodeInfo{Address: address})
 		nodes3 = append(nodes3, client3.NodeInfo{Address: address})
 	}
 	if name == "go-dqlite-1" {
 		store := client1.NewInmemNodeStore()
 		check(store.Set(context.Background(), nodes1))
 		return driver1.New(store)
+	}
+	if name == "go-dqlite-2" {
+		store := client2.NewInmemNodeStore()
+		check(store.Set(context.Background(), nodes2))
+		return driver2.New(store)
 	}
 	store := client3.NewInmemNodeStore()
 	check(store.Set(context.Background(), nodes3))
@@ -77,6 +87,10 @@ func (p *program) call(method, text string, args []any) (result any, err error) 
 		}
 		defer prepared.Close()
 		return changed(prepared.Exec(args...))
+	case "keep":
+		p.kept, err = p.db.Prepare(text)
+	case "kept":
+		return changed(p.kept.Exec(args...))
 	case "first":
 		err = p.target.QueryRowContext(ctx, text, args...).Scan(&result)
 	case "conn":
@@ -131,10 +145,12 @@ func changed(result sql.Result, err error) (any, error) {
 
 func code(err error) int {
 	var error1 driver1.Error
+	var error2 driver2.Error
 	var error3 driver3.Error
 	errors.As(err, &error1)
+	errors.As(err, &error2)
 	errors.As(err, &error3)
-	return error1.Code | error3.Code
+	return error1.Code | error2.Code | error3.Code
 }
 
 func decode(field string) string {

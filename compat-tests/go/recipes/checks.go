@@ -9,19 +9,6 @@ import (
 
 type transactFunc func(context.Context, *sql.DB, func(*sql.Conn) error) error
 
-// The way that the page warns of.
-func withTx(db *sql.DB, statement string) error {
-	tx, err := db.Begin()
-	if err != nil {
-		return err
-	}
-	defer tx.Rollback()
-	if _, err := tx.Exec(statement); err != nil {
-		return err
-	}
-	return tx.Commit()
-}
-
 func checkRecipes(db *sql.DB, transact transactFunc, numbered string) error {
 	ctx := context.Background()
 	db.SetMaxOpenConns(1)
@@ -40,9 +27,6 @@ func checkRecipes(db *sql.DB, transact transactFunc, numbered string) error {
 	const orphan = "INSERT INTO tag VALUES (-1)"
 	if err := run("CREATE TABLE tag (note REFERENCES note DEFERRABLE INITIALLY DEFERRED)"); err != nil {
 		return err
-	}
-	if err := withTx(db, orphan); err == nil || !isOpen() {
-		return fmt.Errorf("the warning about Commit is out of date: %v", err)
 	}
 	if err := run(orphan); err == nil || isOpen() {
 		return fmt.Errorf("the failed commit was not rolled back: %v", err)

@@ -77,8 +77,7 @@ fn rust_program(site: &Site) {
     command.succeeds_with("from Rust");
 }
 
-/// Runs the program in Go with Debian's packages: through the proxy, directly with the dial function, as a migrator, and
-/// with the recipes.
+/// Runs the program in Go with Debian's packages: through the proxy, directly with the dial function, and with the recipes.
 fn go_programs(site: &Site) {
     let go = or_return!(Go::find());
     let run = |texts: &[&str]| {
@@ -93,19 +92,6 @@ fn go_programs(site: &Site) {
     assert_contains!(direct, ":9001", "(dial)");
     let dial = program(section(CLIENTS, "Connect without a proxy"), "go");
     assert_contains!(run(&[&direct, dial]), "from Go, from Go");
-    // Without idle connections, each statement gets a new one.
-    let migrator = main
-        .replace(
-            r#""dqlite", dqlite)"#,
-            r#""dqlite", withoutForeignKeys{dqlite})"#,
-        )
-        .replace("defer db.Close()", "db.SetMaxIdleConns(0)")
-        .replace(
-            "SELECT group_concat(text, ', ') FROM note",
-            "PRAGMA foreign_keys",
-        );
-    let driver = program(section(CLIENTS, "Migrations"), "go");
-    assert_eq!(run(&[&migrator, driver]), "0\n");
 
     let numbered = "UPDATE note SET text = ?2 WHERE id = ?1";
     assert_contains!(CLIENTS, numbered);

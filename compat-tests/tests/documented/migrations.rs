@@ -15,15 +15,13 @@ fn the_recipe_for_alembic_keeps_the_rows_of_other_tables() {
     let server = testutil::single(&[]);
     let proxy = testutil::proxy([&server]);
     let recipe = program(section(CLIENTS, "Migrations"), "python");
-    // The second shows that the migration does drop the table, and that the manual's warning is needed.
-    let careless = recipe.replace("foreign_keys = OFF", "foreign_keys = ON");
-    for (database, recipe, rows) in [("careful", recipe, 3), ("careless", &careless, 0)] {
+    for (database, route) in [("direct", &server), ("proxied", &proxy)] {
         let mut python = or_return!(testutil::python("alembic"));
         let project = tempfile::tempdir().expect("a directory");
-        let url = format!("dqlite://{}/{database}", proxy.address());
+        let url = format!("dqlite://{}/{database}", route.address());
         python.arg(repository().join("compat-tests/python/migrate.py"));
         python.args([&url, recipe]).current_dir(&project).succeeds();
         let pool = testutil::pool([&server], database);
-        assert_eq!(pool.number("SELECT count(*) FROM note"), rows, "{database}");
+        assert_eq!(pool.number("SELECT count(*) FROM note"), 3, "{database}");
     }
 }

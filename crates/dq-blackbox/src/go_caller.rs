@@ -8,7 +8,7 @@ use crate::servers::Server;
 use crate::testutil::build_go_client;
 
 /// The releases of go-dqlite that the program has.
-pub const CLIENTS: [&str; 2] = ["go-dqlite-1", "go-dqlite-3"];
+pub const CLIENTS: [&str; 3] = ["go-dqlite-1", "go-dqlite-2", "go-dqlite-3"];
 
 /// The result as Go prints it, or the error's code and message. The code is 0 if go-dqlite gives none.
 pub type Answer = Result<String, (u64, String)>;

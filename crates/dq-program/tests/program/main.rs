@@ -22,6 +22,7 @@ mod damaged_files;
 mod damaged_pages;
 mod directories;
 mod disk_full;
+mod dropped_tables;
 mod embedded_backup;
 #[cfg(target_os = "linux")]
 mod exactly_once;

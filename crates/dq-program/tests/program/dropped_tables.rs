@@ -1,0 +1,118 @@
+//! DROP TABLE changes no row of another table, and leaves no orphans.
+
+use dq_blackbox::assert_contains;
+use dq_blackbox::http::{post, start};
+use dq_blackbox::testutil::{self, Sql};
+use dq_blackbox::wire::{Wire, exec};
+use dq_wire::codes::wire::{CONSTRAINT, CONSTRAINT_FOREIGNKEY};
+
+const SCHEMA: &str = r#"CREATE TABLE p (id INTEGER PRIMARY KEY); CREATE TABLE other (n);
+    CREATE TABLE c (id INTEGER PRIMARY KEY, p REFERENCES P ON DELETE CASCADE);
+    CREATE TABLE g (c REFERENCES c ON DELETE CASCADE);
+    CREATE TABLE "n ""1" (p REFERENCES p ON DELETE SET NULL);
+    INSERT INTO p VALUES (1), (2); INSERT INTO c VALUES (1, 1), (2, 2); INSERT INTO g VALUES (1);
+    INSERT INTO "n ""1" VALUES (1)"#;
+
+/// The rows that refer to others, in the child, the grandchild, and the table whose key is set to NULL.
+const REFERENCES: &str =
+    r#"SELECT (SELECT count(p) FROM c), (SELECT count(c) FROM g), (SELECT count(p) FROM "n ""1")"#;
+
+const ALL: (i64, i64, i64) = (2, 1, 1);
+
+const REBUILD: &str = "CREATE TABLE new (id INTEGER PRIMARY KEY); INSERT INTO new SELECT id FROM p; DROP TABLE p; ALTER TABLE new RENAME TO p";
+
+/// Runs the statements of a script one by one on a new database. One that begins with `!` has to fail with the code.
+#[track_caller]
+fn check(script: &str, code: u64, references: (i64, i64, i64)) {
+    let server = testutil::single(&[]);
+    let mut wire = Wire::open(&server).expect("it opens");
+    wire.exec(SCHEMA);
+    for statement in script.replace("REBUILD", REBUILD).split("; ") {
+        match statement.strip_prefix('!') {
+            Some(sql) => assert_eq!(wire.refusal(&exec(sql)).0, code, "{sql} in {script}"),
+            None => drop(wire.exec(statement)),
+        }
+    }
+    let found: Vec<(i64, i64, i64)> = testutil::pool([&server], "app").rows(REFERENCES);
+    assert_eq!(found, [references], "{script}");
+}
+
+#[test]
+fn rebuild_keeps_the_rows_of_other_tables() {
+    for script in [
+        "BEGIN; REBUILD; COMMIT",
+        "BEGIN; REBUILD; REBUILD; INSERT INTO other VALUES (1); END",
+        "SAVEPOINT a; SAVEPOINT b; REBUILD; RELEASE b; RELEASE A",
+        "BEGIN; DROP TABLE IF EXISTS main.P; CREATE TABLE p (id INTEGER PRIMARY KEY); INSERT INTO p VALUES (1), (2); COMMIT",
+        "BEGIN; SAVEPOINT a; DROP TABLE p; ROLLBACK TO a; INSERT INTO c VALUES (3, NULL); COMMIT",
+        "BEGIN; DROP TABLE p; ROLLBACK; INSERT INTO c VALUES (3, NULL)",
+    ] {
+        check(script, 0, ALL);
+    }
+}
+
+#[test]
+fn commit_that_would_leave_orphans_fails() {
+    for script in [
+        "!DROP TABLE p",
+        "!DROP TABLE c",
+        "BEGIN; DROP TABLE p; !COMMIT; ROLLBACK",
+        "BEGIN; DROP TABLE p; ALTER TABLE c RENAME TO renamed; !COMMIT; ROLLBACK",
+        "SAVEPOINT a; SAVEPOINT b; DROP TABLE p; RELEASE b; !RELEASE a; ROLLBACK",
+        "SAVEPOINT a; DROP TABLE p; !COMMIT; ROLLBACK TO a; RELEASE a",
+        "BEGIN; DROP TABLE p; CREATE TABLE p (id INTEGER PRIMARY KEY); INSERT INTO p VALUES (1); !COMMIT; INSERT INTO p VALUES (2); COMMIT",
+        // Foreign keys are on again after the drop.
+        r#"BEGIN; REBUILD; !INSERT INTO "n ""1" VALUES (3); COMMIT"#,
+    ] {
+        check(script, CONSTRAINT_FOREIGNKEY, ALL);
+    }
+}
+
+#[test]
+fn earlier_orphans_stop_no_rebuild_and_hide_no_new_ones() {
+    let orphan = "PRAGMA foreign_keys = OFF; INSERT INTO c VALUES (3, 3); PRAGMA foreign_keys = ON";
+    check(&format!("{orphan}; BEGIN; REBUILD; COMMIT"), 0, (3, 1, 1));
+    let partial = "DROP TABLE p; CREATE TABLE p (id INTEGER PRIMARY KEY); INSERT INTO p VALUES (1)";
+    let script = format!("{orphan}; BEGIN; {partial}; !COMMIT; ROLLBACK");
+    check(&script, CONSTRAINT_FOREIGNKEY, (3, 1, 1));
+}
+
+#[test]
+fn rows_that_were_kept_cannot_be_restored_a_second_time() {
+    let both = "BEGIN; REBUILD; !INSERT INTO c VALUES (3, 1); !INSERT INTO G VALUES (1); COMMIT";
+    check(both, CONSTRAINT, ALL);
+    let emptied = "BEGIN; REBUILD; DELETE FROM c; INSERT INTO c VALUES (1, 1); INSERT INTO c VALUES (2, 1); COMMIT";
+    check(emptied, 0, (2, 0, 1));
+    let others =
+        r#"BEGIN; REBUILD; INSERT INTO "n ""1" VALUES (2); COMMIT; INSERT INTO c VALUES (3, 1)"#;
+    check(others, 0, (3, 1, 2));
+}
+
+#[test]
+fn other_drops_run_as_in_sqlite() {
+    check("DELETE FROM p; DROP TABLE p", 0, (0, 0, 0));
+    check("PRAGMA foreign_keys = OFF; DROP TABLE p", 0, ALL);
+    check(
+        "CREATE TEMP TABLE p (n); INSERT INTO p VALUES (1); DROP TABLE p",
+        0,
+        ALL,
+    );
+    let tree = "CREATE TABLE t (id INTEGER PRIMARY KEY, up REFERENCES t); INSERT INTO t VALUES (1, 1); DROP TABLE t";
+    check(tree, 0, ALL);
+}
+
+#[test]
+fn rebuild_over_http_keeps_the_rows_of_other_tables() {
+    let (server, http) = start(1);
+    let db = testutil::pool([&server], "app");
+    db.run(SCHEMA);
+    let statements = format!("{:?}", REBUILD.split("; ").collect::<Vec<_>>());
+    let response = post(&http, "/db/execute?db=app&transaction", &statements).body;
+    assert!(!response.contains("error"), "{response}");
+    for path in ["/db/execute?db=app", "/db/execute?db=app&transaction"] {
+        let response = post(&http, path, r#"["DROP TABLE p"]"#).body;
+        assert_contains!(response, "FOREIGN KEY constraint failed");
+    }
+    assert_eq!(db.number("SELECT count(*) FROM p"), 2);
+    assert_eq!(db.rows::<(i64, i64, i64)>(REFERENCES), [ALL]);
+}
