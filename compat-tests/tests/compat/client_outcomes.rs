@@ -134,7 +134,6 @@ fn migrations_neither_lose_children_nor_skip_cascades(kind: Kind) {
             format!("{cache} {delete} INSERT INTO team (name) VALUES ('south')"),
             Some(0),
         ),
-        ("DROP TABLE team".to_owned(), Some(0)),
         (format!("{copy} {swap}"), Some(2)),
         (
             format!("UPDATE team SET name = 'x'; {cache} {copy} {swap}"),
@@ -224,7 +223,7 @@ fn migrations_neither_lose_children_nor_skip_cascades(kind: Kind) {
         ),
         (
             format!("PRAGMA foreign_keys = ON; {reset} INSERT INTO team VALUES (1)"),
-            Some(0),
+            Some(if kind == Kind::C { 0 } else { 2 }),
         ),
     ];
     for (number, (sql, players)) in cases.into_iter().enumerate() {
@@ -238,6 +237,14 @@ fn migrations_neither_lose_children_nor_skip_cascades(kind: Kind) {
         }
         let left = pool.number("SELECT count(*) FROM player");
         assert_eq!(left, players.unwrap_or(2), "{sql}");
+    }
+    let pool = teams(&server, "dropped");
+    let result = pool.migrate(&[migration("1", "DROP TABLE team")]);
+    let left = pool.number("SELECT count(*) FROM player");
+    match (kind, result, left) {
+        (Kind::C, Ok(1), 0) => {}
+        (Kind::Dq, Err(error), 2) if error.to_string().contains("DELETE FROM team") => {}
+        found => panic!("{found:?}"),
     }
 }
 
@@ -351,7 +358,7 @@ const NUMBERS: &str = "WITH n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHE
 
 /// (C dqlite does not undo such a statement if its client has got rows.)
 #[test]
-fn write_failure_after_first_rows_is_reported() {
+fn write_that_fails_at_its_commit_gives_no_row() {
     let server = testutil::single(&[]);
     let pool = teams(&server, "game");
     pool.run("CREATE TABLE match (team INTEGER REFERENCES team DEFERRABLE INITIALLY DEFERRED)");
@@ -363,12 +370,7 @@ fn write_failure_after_first_rows_is_reported() {
     for found in [
         failure(connection.query_row(&insert, (), first)),
         failure(connection.query_optional::<i64>(&insert, ())),
-        failure(
-            connection
-                .query(&insert, ())
-                .expect("rows")
-                .collect::<String>(),
-        ),
+        failure(connection.query(&insert, ()).map(drop)),
         failure(pool.query(&insert, (), String::from_row)),
         failure(runtime.block_on(of_tasks.query_one::<i64>(&insert, ()))),
     ] {

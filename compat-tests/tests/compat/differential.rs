@@ -34,7 +34,7 @@ fn start(kind: Kind) -> Server {
         parent_dir: memory_dir(),
         ..Options::default()
     };
-    testutil::start(kind, options)
+    testutil::start(kind, options.with(&["--null-in-typed-columns=false"]))
 }
 
 #[test]

@@ -35,7 +35,8 @@ pub struct Migration {
     /// The statements, which run in a single transaction. An enclosing BEGIN and COMMIT are allowed but not needed.
     ///
     /// A leading `PRAGMA foreign_keys = OFF` or `ON` applies to the whole migration. If it turns foreign keys off,
-    /// `ON DELETE` and `ON UPDATE` actions do not run, and the constraints are checked before the commit.
+    /// `ON DELETE` and `ON UPDATE` actions do not run, and the constraints are checked before the commit. `DROP TABLE` runs
+    /// none in either case, except on C dqlite. To delete the referring rows too, run `DELETE FROM` on the table first.
     ///
     /// Without that PRAGMA, foreign keys stay on unless the migration rebuilds a referenced table, that is, drops it
     /// and gives its name to a copy of its rows. If such a migration might also rely on a foreign key action, or it is

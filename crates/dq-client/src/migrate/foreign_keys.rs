@@ -251,7 +251,7 @@ fn rows_return<'w>(
 fn ambiguous(reason: &str) -> Error {
     let message = format!(
         "{reason}: add the first line `PRAGMA foreign_keys = OFF;` to keep the referring rows as they are, or \
-         `PRAGMA foreign_keys = ON;` to run the actions"
+         `PRAGMA foreign_keys = ON;` to run the actions of DELETE and UPDATE"
     );
     Error::new(ErrorKind::Sql, message)
 }

@@ -33,7 +33,7 @@ fn check(script: &str, code: u64, references: (i64, i64, i64)) {
             None => drop(wire.exec(statement)),
         }
     }
-    let found: Vec<(i64, i64, i64)> = testutil::pool([&server], "app").rows(REFERENCES);
+    let found: Vec<(i64, i64, i64)> = testutil::pool([&server], "hostile.db").rows(REFERENCES);
     assert_eq!(found, [references], "{script}");
 }
 

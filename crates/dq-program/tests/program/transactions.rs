@@ -162,7 +162,7 @@ fn unread_rows_yield_to_another_writer() {
         options.busy_timeout_ms = Some(busy);
         let server = start(Kind::Dq, options);
         let mut reader = Wire::open(&server).expect("opens");
-        reader.exec("CREATE TABLE t (a)");
+        reader.exec("CREATE TABLE t (a); BEGIN");
         // More rows than sockets hold.
         let rows = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 20000) \
             INSERT INTO t SELECT hex(zeroblob(500)) FROM n RETURNING a";
@@ -181,6 +181,31 @@ fn unread_rows_yield_to_another_writer() {
             assert_contains!(server.log(), "it did not read the rows of its statement");
         }
     }
+}
+
+#[test]
+fn write_that_returns_too_much_needs_a_transaction() {
+    let server = single(&["--client-memory-mib=32"]);
+    let pool = pool([&server], "app");
+    pool.run("CREATE TABLE t (a)");
+    let insert = |count: usize| {
+        format!(
+            "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < {count}) \
+             INSERT INTO t SELECT i FROM n RETURNING zeroblob(1000)"
+        )
+    };
+    assert_eq!(pool.rows::<Vec<u8>>(&insert(8_000)).len(), 8_000);
+    let error = pool.query(&insert(9_000), (), |_| Ok(()));
+    let error = fails_with(18, error).to_string();
+    assert_contains!(error, "up to 8 MiB", "between BEGIN and COMMIT");
+    assert_eq!(pool.number("SELECT count(*) FROM t"), 8_000);
+
+    let mut connection = pool.get().expect("a connection");
+    connection.execute("BEGIN", ()).expect("it begins");
+    let rows = connection
+        .query(&insert(9_000), ())
+        .and_then(|it| it.collect::<Vec<u8>>());
+    assert_eq!(rows.expect("they are streamed").len(), 9_000);
 }
 
 #[test]

@@ -300,7 +300,7 @@ impl World {
             }
             Failure::RefuseAndClose(..) | Failure::Close => {
                 // A COMMIT does nothing on another connection.
-                let is_repeated = is_go && was_open && sql != "COMMIT";
+                let is_repeated = is_go && was_open && !matches!(sql, "COMMIT" | "COMMIT orphans");
                 assert!(!is_repeated, "go-dqlite repeats it on its own");
                 *self = World::new(self.state.driver);
             }

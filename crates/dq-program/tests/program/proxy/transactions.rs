@@ -315,13 +315,19 @@ fn query_that_times_out_leaves_its_transaction_open() {
         assert_eq!(direct.rows::<i64>("DELETE FROM t RETURNING n"), [1, 2]);
     }
 
-    // Its code stays outside a transaction, and for a write, which SQLite does roll back.
+    // Its code stays outside a transaction. SQLite does roll back a write, and Python has to send the COMMIT that then fails.
     let mut python = opened(&node, b"");
     assert_eq!(python.refusal(&slow).0, 9);
     python.exec(format!("BEGIN; {INSERT}"));
     let write = format!("{ENDLESS} INSERT INTO t SELECT max(n) FROM c RETURNING n");
-    assert_eq!(python.refusal(&query(write)).0, 9);
-    assert_eq!(python.refusal(&exec(LATER)).0, 516);
+    for (request, real) in [(query(write), 9), (exec(LATER), 516)] {
+        let (code, message) = python.refusal(&request);
+        assert!(
+            code == 1 && message.ends_with(&format!("(code {real})")),
+            "{code}: {message}"
+        );
+    }
+    assert_eq!(python.refusal(&exec("COMMIT")).0, 516);
 }
 
 #[test]
