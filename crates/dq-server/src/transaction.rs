@@ -23,8 +23,8 @@
 //! go-dqlite needs [further rules](Pooled) if no proxy looks after it.
 
 use dq_wire::codes::wire::{
-    ABORT_ROLLBACK, BUSY, BUSY_SNAPSHOT, CONSTRAINT, FULL, INTERRUPT, IOERR, LEADERSHIP_LOST,
-    NOT_LEADER,
+    ABORT_ROLLBACK, BUSY, BUSY_SNAPSHOT, CONSTRAINT, CONSTRAINT_FOREIGNKEY, FULL, INTERRUPT, IOERR,
+    LEADERSHIP_LOST, NOT_LEADER,
 };
 use dq_wire::driver::Driver;
 use dq_wire::header::request_type::{EXEC, EXEC_SQL, PREPARE};
@@ -319,7 +319,8 @@ pub(crate) fn refusal_rolls_back(code: u64) -> bool {
 /// - A write that may have been stored gets a code that nobody retries.
 /// - A transaction that has lost its session keeps its connection, and its statements fail until the program ends it. The proxy
 ///   answers in the same way.
-/// - A failed COMMIT rolls its transaction back. Unless the program then sends ROLLBACK or BEGIN, its next request gets code 10250.
+/// - A failed COMMIT rolls its transaction back, as does any script that was to end it.
+///   Unless the program then sends ROLLBACK or BEGIN, its next request gets code 10250.
 ///   The pool takes another connection, and a program that meant to go on with this one gets an error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Pooled {
@@ -455,7 +456,13 @@ impl Pooled {
         if self.state == PoolState::Lost {
             self.state = PoolState::told(&sql);
         }
-        let rolls_back = is_open && sql.ends_with_commit;
+        // Only the RELEASE that commits can fail on a foreign key.
+        let is_last_release = sql.is_single
+            && matches!(sql.first, Effect::Release(_))
+            && code == CONSTRAINT_FOREIGNKEY;
+        let was_to_end =
+            sql.ends_with_commit || is_last_release || sql.is_balanced && !self.was_open;
+        let rolls_back = is_open && was_to_end;
         if rolls_back {
             self.state = PoolState::CommitFailed;
         }

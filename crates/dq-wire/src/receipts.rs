@@ -239,8 +239,19 @@ impl<'a> Receipt<'a> {
 pub struct WriteHashes {
     /// The leader had sent the responses for all entries up to this index.
     pub answered: u64,
-    /// The leader's number for each write's connection, and the hash of its request.
-    pub writes: Vec<(u64, u64)>,
+    /// The writes, in the order of their commits.
+    pub writes: Vec<WriteHash>,
+}
+
+/// One of the [`WriteHashes`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct WriteHash {
+    /// The leader's number for its connection.
+    pub connection: u64,
+    /// The hash of its request.
+    pub hash: u64,
+    /// The request has more statements, so its response may come much later.
+    pub goes_on: bool,
 }
 
 impl WriteHashes {
@@ -256,19 +267,26 @@ impl WriteHashes {
         }
         r.bytes(HASHES_MARKER.len())?;
         let (count, answered) = (r.u32()?, r.u64()?);
-        let writes = (0..count).map(|_| Ok((r.u64()?, r.u64()?)));
+        let writes = (0..count).map(|_| {
+            Ok(WriteHash {
+                connection: r.u64()?,
+                hash: r.u64()?,
+                goes_on: r.u64()? & 1 != 0,
+            })
+        });
         let writes = writes.collect::<Result<_, DecodeError>>()?;
         Ok(Some(WriteHashes { answered, writes }))
     }
 
     fn put(&self, out: &mut Vec<u8>) {
-        out.reserve_exact(2 * WORD * (1 + self.writes.len()));
+        out.reserve_exact(WORD * (2 + 3 * self.writes.len()));
         out.extend_from_slice(HASHES_MARKER);
         put_u32(out, self.writes.len() as u32);
         put_u64(out, self.answered);
-        for (connection, hash) in &self.writes {
-            put_u64(out, *connection);
-            put_u64(out, *hash);
+        for write in &self.writes {
+            put_u64(out, write.connection);
+            put_u64(out, write.hash);
+            put_u64(out, write.goes_on.into());
         }
     }
 }
@@ -306,9 +324,9 @@ impl ReceiptsEncoder {
     }
 
     /// Adds a write to the [`WriteHashes`].
-    pub fn push_hash(&mut self, answered: u64, connection: u64, hash: u64) {
+    pub fn push_hash(&mut self, answered: u64, write: WriteHash) {
         self.hashes.answered = answered;
-        self.hashes.writes.push((connection, hash));
+        self.hashes.writes.push(write);
     }
 
     /// Returns the request of the last receipt.
@@ -375,12 +393,17 @@ mod tests {
 
     #[test]
     fn hashes_follow_the_receipts() {
-        let (answered, writes) = (5, vec![(1, 10), (2, 20)]);
+        let write = |connection, hash, goes_on| WriteHash {
+            connection,
+            hash,
+            goes_on,
+        };
+        let (answered, writes) = (5, vec![write(1, 10, true), write(2, 20, false)]);
         for receipts in [vec![], vec![RECEIPT]] {
             let mut encoder = ReceiptsEncoder::default();
-            encoder.push_hash(4, 1, 10);
+            encoder.push_hash(4, writes[0]);
             receipts.iter().for_each(|receipt| encoder.push(*receipt));
-            encoder.push_hash(answered, 2, 20);
+            encoder.push_hash(answered, writes[1]);
             let (trailer, writes) = (encoder.finish(), writes.clone());
             assert_eq!(Receipt::decode_all(&trailer), Ok(receipts));
             let hashes = WriteHashes::decode(&trailer);

@@ -3,10 +3,14 @@
 //! The client, the node and the shell all use it to find statement boundaries and keywords, so that they agree.
 
 mod classify;
+mod numbering;
 mod pattern;
+mod tokens;
 
 pub use classify::*;
+pub use numbering::{Numbering, has_numbered_name};
 pub use pattern::pattern;
+pub use tokens::{Token, Tokens};
 
 /// The kind of a token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -41,7 +45,8 @@ pub fn is_name(byte: u8) -> bool {
 pub fn opening(text: &[u8]) -> Option<(Lexeme, usize)> {
     Some(match text {
         [] | [0, ..] => return None,
-        [b' ' | b'\t' | b'\n' | b'\x0c' | b'\r', ..] => (Lexeme::Space, 1),
+        // SQLite takes a vertical tab for a space only after another one, and otherwise for an error.
+        [b' ' | b'\t' | b'\n' | b'\x0b' | b'\x0c' | b'\r', ..] => (Lexeme::Space, 1),
         [0xef, 0xbb, 0xbf, ..] => (Lexeme::Space, 3),
         [b'-', b'-', ..] => (Lexeme::Comment("\n"), 2),
         [b'/', b'*', 1..=255, ..] => (Lexeme::Comment("*/"), 2),

@@ -5,7 +5,7 @@ use dq_blackbox::needs;
 use dq_blackbox::servers::Kind;
 use dq_blackbox::testutil::Sql;
 use dq_client::Pool;
-use dq_wire::codes::wire::CONSTRAINT_FOREIGNKEY;
+use dq_wire::codes::wire::{CONSTRAINT_FOREIGNKEY, ERROR};
 
 use super::{on_each_route, on_library};
 
@@ -40,10 +40,26 @@ fn writes_after_a_failed_commit_are_stored() {
             db.run(NOTE);
             go.ok(method, NOTE);
         }
-        let script = format!("BEGIN; {ORPHAN}; COMMIT");
-        go.fails(CONSTRAINT_FOREIGNKEY, "exec", &script, &[]);
-        go.ok("exec", NOTE);
-        assert_eq!(db.number(NOTES), 5);
+        for (begin, end) in [("BEGIN", "COMMIT"), ("SAVEPOINT a", "RELEASE a")] {
+            go.fails(
+                CONSTRAINT_FOREIGNKEY,
+                "exec",
+                &format!("{begin}; {ORPHAN}; {end}"),
+                &[],
+            );
+            go.ok("exec", NOTE);
+            go.fails(
+                ERROR,
+                "exec",
+                &format!("{begin}; {NOTE}; MISTAKE; {end}"),
+                &[],
+            );
+            go.ok("exec", NOTE);
+            go.ok("exec", &format!("{begin}; {ORPHAN}"));
+            go.fails(CONSTRAINT_FOREIGNKEY, "exec", end, &[]);
+            go.ok("exec", NOTE);
+        }
+        assert_eq!(db.number(NOTES), 10);
     });
 }
 

@@ -117,6 +117,24 @@ fn write_is_not_repeated_when_its_leader_crashes() {
 }
 
 #[test]
+fn script_is_not_repeated_when_its_leader_crashes_in_a_later_statement() {
+    on_server_and_library(|scene| {
+        let script = "INSERT INTO t VALUES (1); CREATE TEMP TABLE slow AS WITH RECURSIVE c(n) AS \
+            (SELECT 1 UNION ALL SELECT n + 1 FROM c WHERE (SELECT count(*) FROM t) = 1) SELECT max(n) FROM c";
+        scene.go.send("exec", script, &[]);
+        wait_for(TIMEOUT, "the first statement commits", || {
+            scene.count(1) == 1
+        });
+        // By then, followers take an ordinary write for answered.
+        thread::sleep(Duration::from_millis(1_500));
+        let leader = leader_of(&scene.servers);
+        scene.servers[leader].kill().expect("it runs");
+        let code = scene.go.receive().map_err(|error| error.0);
+        assert_eq!((code, scene.count(1)), (Err(IOERR), 1));
+    });
+}
+
+#[test]
 fn same_write_is_not_refused_after_a_handover_or_a_stop() {
     needs!(Kind::Dq, "go");
     let mut scene = Scene::start(Kind::Dq, CLIENTS[1]);

@@ -77,6 +77,10 @@ fn misnumbered_and_missing_parameters_are_refused() {
             let message = go.fails(RANGE, method, "UPDATE user SET name = ?", &[]);
             assert_contains!(message, "1 parameter in the SQL, 0 given");
         }
+        for second in [SWAPPED, "UPDATE user SET name = ? WHERE id IN (?, ?)"] {
+            let script = format!("DELETE FROM user; {second}");
+            go.fails(RANGE, "exec", &script, &[Integer(1), Integer(2)]);
+        }
         assert_eq!(db.rows::<String>(NAMES), ["first", "second"]);
 
         for sql in [

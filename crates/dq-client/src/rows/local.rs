@@ -21,14 +21,9 @@ pub use crate::session::no_row;
 /// # Errors
 /// Fails if the values do not match the parameters.
 pub fn bind<'v>(sql: &str, count: usize, given: &'v Bindings<'_>) -> Result<Vec<ValueRef<'v>>> {
-    // The `$1` of a statement with one parameter is always in its place.
-    let may_be_misnumbered = |after_dollar: &str| {
-        let digits = after_dollar.bytes().take_while(u8::is_ascii_digit).count();
-        digits > 0 && (count > 1 || &after_dollar[..digits] != "1")
-    };
     match given {
         Bindings::Ordered(values)
-            if values.len() == count && !sql.split('$').skip(1).any(may_be_misnumbered) =>
+            if values.len() == count && !dq_wire::sql::has_numbered_name(sql.as_bytes()) =>
         {
             params::to_wire(values)
         }

@@ -5,17 +5,14 @@
 
 mod parameters;
 mod settings;
-mod tokens;
 
 use dq_wire::ValueRef;
-use dq_wire::sql::{self, ScanState, Transaction};
+use dq_wire::sql::{self, Numbering, ScanState, Token, Tokens, Transaction};
 
 use crate::error::Result;
 use crate::params::Bindings;
 pub(crate) use parameters::ParameterNames;
-use parameters::Parameters;
 pub(crate) use settings::Settings;
-use tokens::{Token, Tokens};
 
 /// The PRAGMAs whose argument says what to read. For all others, `name(value)` is the same as `name = value`.
 const READING_PRAGMAS: [&str; 10] = [
@@ -36,7 +33,7 @@ const READING_PRAGMAS: [&str; 10] = [
 pub(crate) struct Script<'a> {
     sql: &'a str,
     statements: Vec<Statement<'a>>,
-    parameters: Parameters<'a>,
+    parameters: Numbering<'a>,
 }
 
 /// One statement of a script.
@@ -122,7 +119,7 @@ impl<'a> Script<'a> {
     }
 
     pub(crate) fn parameter_names(&self) -> ParameterNames {
-        self.parameters.to_names()
+        ParameterNames::new(&self.parameters)
     }
 
     /// Returns the 1-based line number on which a statement of this script begins.
@@ -136,12 +133,16 @@ impl<'a> Script<'a> {
     /// # Errors
     /// The number of values is wrong, a name is missing, or a `$N` would not get the Nth positional value.
     pub(crate) fn bind<'v>(&self, given: &'v Bindings<'_>) -> Result<Vec<ValueRef<'v>>> {
-        self.parameters.bind(given)
+        parameters::bind(
+            self.parameters.texts(),
+            self.parameters.misnumbered().as_deref(),
+            given,
+        )
     }
 
     /// Returns whether its values can only be given by name, because a `$N` would not get the Nth one.
     pub(crate) fn needs_names(&self) -> bool {
-        self.parameters.misnumbered.is_some()
+        self.parameters.misnumbered().is_some()
     }
 
     /// Returns whether this is a single query that does not write. No function of dqlite changes the database.
@@ -230,10 +231,7 @@ pub(crate) fn words(statement: &str) -> impl Iterator<Item = String> {
 }
 
 /// Reads the next statement.
-fn statement<'a>(
-    tokens: &mut Tokens<'a>,
-    parameters: &mut Parameters<'a>,
-) -> Option<Statement<'a>> {
+fn statement<'a>(tokens: &mut Tokens<'a>, parameters: &mut Numbering<'a>) -> Option<Statement<'a>> {
     let first = tokens.find(|token| *token != Token::Semicolon)?;
     let begin = tokens.since_last();
     let mut state = ScanState::Start;

@@ -1,102 +1,43 @@
-//! Numbering a script's parameters as SQLite does, and binding values to them.
-//!
-//! `?` and the first use of a name in a statement get the next number, whereas `?NNN` has an explicit one. A
-//! statement's parameter count is its highest number. The next statement's parameters follow.
+//! Binds values to a script's parameters.
 
 use std::ops::Deref;
 
 use dq_wire::ValueRef;
+use dq_wire::sql::Numbering;
 
 use crate::error::{Error, ErrorKind, Result};
 use crate::params::{Bindings, bind_error, to_wire};
 
-/// The highest supported `NNN` in `?NNN`: Debian's limit, which is above SQLite's default. The server
-/// enforces its own limit.
-const NUMBER_MAX: usize = 250_000;
-
-/// The parameters of all statements in a script.
-#[derive(Debug, Clone, Default)]
-pub(super) struct Parameters<'a> {
-    /// The first spelling of each parameter; empty for unused numbers.
-    texts: Vec<&'a str>,
-    /// Index of the current statement's first parameter.
-    start: usize,
-    /// The first `$N` that does not get the Nth positional value.
-    pub(super) misnumbered: Option<&'a str>,
-}
-
-impl<'a> Parameters<'a> {
-    pub(super) fn begin_statement(&mut self) {
-        self.start = self.texts.len();
-    }
-
-    pub(super) fn add(&mut self, text: &'a str) {
-        let current = &self.texts[self.start..];
-        let index = match text.strip_prefix('?') {
-            Some("") => current.len(),
-            Some(number) => match number.parse::<usize>() {
-                Ok(number @ 1..=NUMBER_MAX) => number - 1,
-                _ => return,
-            },
-            None => match current.iter().position(|other| *other == text) {
-                Some(_) => return,
-                None => current.len(),
-            },
-        };
-        // A script may number its parameters throughout, or anew in each statement.
-        if let Some(Ok(number)) = text.strip_prefix('$').map(str::parse::<usize>)
-            && ![index + 1, self.start + index + 1].contains(&number)
-        {
-            self.misnumbered.get_or_insert(text);
-        }
-        if index >= current.len() {
-            self.texts.resize(self.start + index + 1, "");
-        }
-        let slot = &mut self.texts[self.start + index];
-        if slot.is_empty() {
-            *slot = text;
-        }
-    }
-
-    /// See [`super::Script::bind`].
-    pub(super) fn bind<'v>(&self, given: &'v Bindings<'_>) -> Result<Vec<ValueRef<'v>>> {
-        bind(&self.texts, self.misnumbered, given)
-    }
-
-    pub(super) fn to_names(&self) -> ParameterNames {
-        ParameterNames {
-            texts: self.texts.iter().map(|&text| text.into()).collect(),
-            misnumbered: self.misnumbered.map(Box::from),
-        }
-    }
-}
-
 /// The parameters of a script, kept for further runs of it.
 pub(crate) struct ParameterNames {
     texts: Vec<Box<str>>,
-    misnumbered: Option<Box<str>>,
+    misnumbered: Option<String>,
 }
 
 impl ParameterNames {
+    pub(super) fn new(numbering: &Numbering<'_>) -> ParameterNames {
+        ParameterNames {
+            texts: numbering.texts().iter().map(|&text| text.into()).collect(),
+            misnumbered: numbering.misnumbered(),
+        }
+    }
+
     /// See [`super::Script::bind`].
     pub(crate) fn bind<'v>(&self, given: &'v Bindings<'_>) -> Result<Vec<ValueRef<'v>>> {
         bind(&self.texts, self.misnumbered.as_deref(), given)
     }
 }
 
-fn bind<'v>(
+/// See [`super::Script::bind`].
+pub(super) fn bind<'v>(
     texts: &[impl Deref<Target = str>],
     misnumbered: Option<&str>,
     given: &'v Bindings<'_>,
 ) -> Result<Vec<ValueRef<'v>>> {
     match given {
         Bindings::Ordered(values) => {
-            if let Some(name) = misnumbered {
-                let number = &name[1..];
-                return Err(type_error(format!(
-                    "{name} would not get value {number}, because SQLite numbers such parameters in the order in which \
-                     they appear: write ?{number} instead, and ?N for every other $N"
-                )));
+            if let Some(why) = misnumbered {
+                return Err(type_error(why.to_owned()));
             }
             let (count, given) = (texts.len(), values.len());
             if count != given {

@@ -13,8 +13,6 @@ pub(super) struct Script {
     pub(super) after: Transaction,
     /// A statement begins or ends a transaction or a savepoint.
     pub(super) controls_transaction: bool,
-    /// The last such statement is a COMMIT.
-    pub(super) ends_with_commit: bool,
     /// The effect of its first statement.
     pub(super) first: Effect,
     /// It has exactly one statement.
@@ -29,13 +27,11 @@ impl Script {
     pub(super) fn new(sql: &str, before: &Transaction) -> Script {
         let (mut after, mut first, mut count) = (before.clone(), None, 0);
         let (mut may_commit, mut controls_transaction) = (false, false);
-        let (mut defers_keys, mut ends_with_commit) = (None, false);
+        let mut defers_keys = None;
         for statement in statements(sql) {
             defers_keys = switch(statement, "defer_foreign_keys").or(defers_keys);
             let effect = Effect::of(statement);
-            if effect != Effect::None {
-                (controls_transaction, ends_with_commit) = (true, effect == Effect::Commits);
-            }
+            controls_transaction |= effect != Effect::None;
             let rolls_back = effect == Effect::RollsBack;
             after = effect.on(after);
             // Whatever leaves no transaction open has committed, unless it had nothing to commit.
@@ -54,7 +50,6 @@ impl Script {
             commits,
             after,
             controls_transaction,
-            ends_with_commit,
             first: first.map_or(Effect::None, Effect::of),
             is_single: count == 1,
             only_begins: controls_transaction && count == 1 && is_deferred_begin(sql),

@@ -133,7 +133,8 @@ impl<W: Write> Shell<'_, W> {
             .iter()
             .any(|it| text.starts_with(it));
         let may_be_key = self.link.error_code.take().is_some_and(|code| {
-            code == CONSTRAINT_FOREIGNKEY
+            // A node that has checked for the orphans of a drop gives better advice than a second attempt would.
+            code == CONSTRAINT_FOREIGNKEY && !text.contains("after DROP TABLE")
                 || code == ERROR && lacks_parent && begins_with(sql, &["DROP", "INSERT"])
                 || code & 0xff == CONSTRAINT && begins_with(sql, &["DROP"])
         });

@@ -56,6 +56,7 @@ fn commit_that_would_leave_orphans_fails() {
     for script in [
         "!DROP TABLE p",
         "!DROP TABLE c",
+        "! \x0bDROP TABLE p",
         "BEGIN; DROP TABLE p; !COMMIT; ROLLBACK",
         "BEGIN; DROP TABLE p; ALTER TABLE c RENAME TO renamed; !COMMIT; ROLLBACK",
         "SAVEPOINT a; SAVEPOINT b; DROP TABLE p; RELEASE b; !RELEASE a; ROLLBACK",
@@ -86,6 +87,62 @@ fn rows_that_were_kept_cannot_be_restored_a_second_time() {
     let others =
         r#"BEGIN; REBUILD; INSERT INTO "n ""1" VALUES (2); COMMIT; INSERT INTO c VALUES (3, 1)"#;
     check(others, 0, (3, 1, 2));
+}
+
+#[test]
+fn kept_rows_hide_no_violation_of_a_deferred_key() {
+    let setup = "CREATE TABLE q (id INTEGER PRIMARY KEY); CREATE TABLE r (id INTEGER PRIMARY KEY); INSERT INTO q VALUES (1); \
+        CREATE TABLE d (q REFERENCES q INITIALLY); CREATE TABLE e (r REFERENCES r INITIALLY); INSERT INTO d VALUES (1)"
+        .replace("INITIALLY", "DEFERRABLE INITIALLY DEFERRED");
+    let (drop, refill) = (
+        "DROP TABLE q; CREATE TABLE q (id INTEGER PRIMARY KEY)",
+        "INSERT INTO q VALUES (1)",
+    );
+    for orphan in ["INSERT INTO d VALUES (9)", "INSERT INTO e VALUES (9)"] {
+        for steps in [[orphan, drop, refill], [drop, orphan, refill]] {
+            let script = format!("{setup}; BEGIN; {}; !COMMIT; ROLLBACK", steps.join("; "));
+            check(&script, CONSTRAINT_FOREIGNKEY, ALL);
+        }
+    }
+}
+
+#[test]
+fn parent_can_be_dropped_before_its_children() {
+    let setup = "CREATE TABLE x (id INTEGER PRIMARY KEY); CREATE TABLE y (id INTEGER PRIMARY KEY, x REFERENCES x ON DELETE CASCADE); \
+        CREATE TABLE z (y REFERENCES y ON DELETE CASCADE); INSERT INTO x VALUES (1); INSERT INTO y VALUES (1, 1)";
+    check(
+        &format!("{setup}; BEGIN; DROP TABLE x; DROP TABLE y; DROP TABLE z; COMMIT"),
+        0,
+        ALL,
+    );
+}
+
+const TREE: &str = "CREATE TABLE t (id INTEGER PRIMARY KEY, up REFERENCES t ON DELETE CASCADE)";
+
+#[test]
+fn drop_of_a_tree_runs_no_trigger() {
+    let server = testutil::single(&[]);
+    let db = testutil::pool([&server], "app");
+    db.run(TREE);
+    db.run("CREATE TABLE other (n); CREATE TRIGGER clean AFTER DELETE ON t BEGIN DELETE FROM other; END");
+    db.run("INSERT INTO t VALUES (1, NULL), (2, 1); INSERT INTO other VALUES (1); DROP TABLE t");
+    assert_eq!(db.number("SELECT count(*) FROM other"), 1);
+}
+
+#[test]
+fn tree_can_be_copied_out_and_back() {
+    let rebuild = format!(
+        "{TREE}; CREATE TABLE leaf (t REFERENCES t ON DELETE CASCADE); INSERT INTO t VALUES (1, NULL), (2, 3), (3, 1); \
+         INSERT INTO leaf VALUES (3), (2), (2); BEGIN; CREATE TABLE copy AS SELECT * FROM t; DROP TABLE t; {TREE}"
+    );
+    check(
+        &format!("{rebuild}; INSERT INTO t SELECT * FROM copy; COMMIT"),
+        0,
+        ALL,
+    );
+    let partial =
+        format!("{rebuild}; INSERT INTO t SELECT * FROM copy WHERE id > 1; !COMMIT; ROLLBACK");
+    check(&partial, CONSTRAINT_FOREIGNKEY, ALL);
 }
 
 #[test]

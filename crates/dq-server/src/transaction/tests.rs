@@ -354,16 +354,22 @@ fn go_repeats_only_what_had_no_effect_and_no_transaction() {
 #[test]
 fn go_leaves_no_transaction_open_that_was_to_commit() {
     let trigger = "BEGIN; CREATE TRIGGER t AFTER INSERT ON u BEGIN SELECT 1; END";
-    for (sql, is_open, rolls_back) in [
-        ("COMMIT", true, true),
-        ("COMMIT", false, false),
-        ("BEGIN; INSERT; END; PRAGMA optimize", true, true),
-        ("COMMIT; BEGIN; INSERT", true, false),
-        ("INSERT", true, false),
-        (trigger, true, false),
+    for (was_open, sql, is_open, rolls_back) in [
+        (true, "COMMIT", true, true),
+        (true, "COMMIT", false, false),
+        (true, "COMMIT; BEGIN; INSERT", true, false),
+        (true, "INSERT", true, false),
+        (true, "RELEASE a", true, true),
+        (true, "SAVEPOINT a; INSERT; RELEASE a", true, false),
+        (false, "SAVEPOINT a; INSERT; RELEASE a", true, true),
+        (false, "BEGIN; SAVEPOINT a; INSERT; RELEASE a", true, false),
+        (false, "BEGIN; INSERT; END; PRAGMA optimize", true, true),
+        (false, "BEGIN; INSERT; ROLLBACK", true, true),
+        (false, trigger, true, false),
     ] {
         let mut pool = pooled(PoolState::Usable);
-        let found = pool.failed(UNIQUE, false, is_open, || Outline::of(sql));
+        pool.admit(was_open, EXEC_SQL, || Outline::of(sql));
+        let found = pool.failed(CONSTRAINT_FOREIGNKEY, false, is_open, || Outline::of(sql));
         assert_eq!(found, (None, rolls_back), "{sql}");
         assert_eq!(pool.state == PoolState::CommitFailed, rolls_back, "{sql}");
     }

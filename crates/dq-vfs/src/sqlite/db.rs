@@ -318,6 +318,15 @@ impl Db {
         self.configure_foreign_keys(-1) == Ok(true)
     }
 
+    /// Returns whether the open transaction violates a deferred foreign key, by SQLite's count.
+    pub fn has_deferred_violations(&self) -> bool {
+        let (entered, option) = (self.handle.enter(), sqlite::SQLITE_DBSTATUS_DEFERRED_FKS);
+        let (mut found, mut highest) = (0, 0);
+        // SAFETY: the connection is open, and this thread has entered it; both results are valid for a write.
+        unsafe { sqlite::sqlite3_db_status(entered.db(), option, &mut found, &mut highest, 0) };
+        found != 0
+    }
+
     /// Sets them unless `value` is negative, and returns whether they are on.
     fn configure_foreign_keys(&self, value: c_int) -> Result<bool, Error> {
         let entered = self.handle.enter();

@@ -40,6 +40,8 @@ pub struct Outline {
     pub is_single: bool,
     /// It has a COMMIT, and no later statement begins or ends a transaction or a savepoint.
     pub ends_with_commit: bool,
+    /// It ends each transaction that it begins, with BEGIN or with SAVEPOINT.
+    pub is_balanced: bool,
 }
 
 impl Outline {
@@ -49,12 +51,14 @@ impl Outline {
             .map(Effect::of)
             .filter(|it| *it != Effect::None)
             .last();
+        let after = statements(sql).fold(Transaction::None, |before, it| Effect::of(it).on(before));
         let mut statements = statements(sql);
         let first = statements.next();
         Outline {
             first: first.map_or(Effect::None, Effect::of),
             is_single: first.is_some() && statements.next().is_none(),
             ends_with_commit: last == Some(Effect::Commits),
+            is_balanced: after == Transaction::None,
         }
     }
 }

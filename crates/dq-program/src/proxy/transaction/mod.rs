@@ -17,7 +17,7 @@
 //! - A transaction is [`Transaction::Unknown`] only until the probe that [`State::answered`] asks for.
 //! - go-dqlite keeps its connection while it is in a transaction, since `database/sql` would repeat the statement on
 //!   another one, where it would commit on its own.
-//! - go-dqlite has no transaction after a failed COMMIT, since its pool reuses the connection without a ROLLBACK.
+//! - go-dqlite has no transaction after a failed script that was to end it, since its pool reuses the connection without a ROLLBACK.
 
 #[cfg(test)]
 mod tests;
@@ -168,7 +168,7 @@ impl State {
             None if script.only_begins && !self.is_open() => self.stage = Stage::Begun,
             None => self.enter(script.after.clone()),
             Some(_) if script.controls_transaction && (self.is_open() || !script.is_single) => {
-                if self.driver == Driver::Go && script.ends_with_commit {
+                if self.driver == Driver::Go && script.after == Transaction::None {
                     self.abort(Stage::CommitFailed);
                     return true;
                 }

@@ -28,7 +28,7 @@ enum Event {
     NoMemory,
 }
 
-const EVENTS: [Event; 35] = [
+const EVENTS: [Event; 36] = [
     Event::Run("BEGIN"),
     Event::Run("BEGIN IMMEDIATE"),
     Event::Run("INSERT"),
@@ -42,6 +42,7 @@ const EVENTS: [Event; 35] = [
     Event::Run("INSERT OR ROLLBACK"),
     Event::Run("SELECT too long"),
     Event::Run("COMMIT orphans"),
+    Event::Run("SAVEPOINT a; INSERT duplicate; RELEASE a"),
     Event::Run("BEGIN; INSERT duplicate; COMMIT"),
     Event::RunAndFail("COMMIT orphans"),
     Event::Run("BEGIN; INSERT"),
@@ -231,6 +232,7 @@ impl World {
             };
             return Ok(());
         }
+        let was_outside = self.program == Program::Outside;
         let failure = self.execute(sql, &script);
         let needs_probe = self.state.answered(&script, failure);
         let is_open = self.program != Program::Outside;
@@ -244,7 +246,8 @@ impl World {
             self.state.probed(is_open.then_some(ERROR), failure);
         }
         // The pool sends no ROLLBACK after a script that was to commit.
-        let was_to_commit = sql.contains("COMMIT") && !sql.ends_with("BEGIN");
+        let was_to_commit = sql.contains("COMMIT") && !sql.ends_with("BEGIN")
+            || was_outside && sql.ends_with("; RELEASE a");
         if failure.is_some() && was_to_commit && self.is_open() && self.state.driver == Driver::Go {
             self.program = Program::Unsure;
         }

@@ -21,14 +21,14 @@ use dq_wire::batch::{
     self, Counted, Expectation, Expectations, Options, Parameters, Results, ResultsEncoder,
     ScriptResult, Scripts,
 };
-use dq_wire::codes::wire::{ERROR, NOMEM, RANGE};
+use dq_wire::codes::wire::{ERROR, NOMEM};
 use dq_wire::sql::{Lexeme, lexemes};
 use dq_wire::{ParamsBuf, ValueRef};
 
 use super::{Run, Stepped, UNEXPECTED_ROWS, end_statement, undo};
 use crate::error::{INTERRUPTED, READ_ONLY};
 use crate::exec::handle::{Handle, Prepared};
-use crate::exec::parameters::misnumbered;
+use crate::exec::parameters::check_numbers;
 use crate::exec::transcript::Transcript;
 use crate::exec::{INLINE_TEXT_BYTES, Outcome, Rows, Text, TypedNull, bindable};
 use crate::sql::{self, SqlText};
@@ -560,6 +560,7 @@ impl Run<'_> {
             // SQLite would ignore what follows, which may be a WHERE clause.
             return Err(Outcome::failed(ERROR, "the SQL contains a NUL character"));
         }
+        let is_first = text.offset == 0;
         let prepared = self.next_statement(handle, text);
         prepared.map_err(Outcome::sqlite)?;
         let is_last = batch.is_at_end_of_script();
@@ -571,17 +572,17 @@ impl Run<'_> {
             batch.has_writes |= current.writes();
             batch.apply_foreign_keys(&mut handle.db, actions)?;
         }
-        let mut stmt = batch.text.current.as_mut().map(|current| &mut current.stmt);
-        let parameters = &mut batch.script.parameters;
-        let taken = parameters.taken;
-        let bound = parameters.bind(stmt.as_deref_mut(), is_last, &mut self.transcript);
+        let stmt = batch.text.current.as_mut().map(|current| &mut current.stmt);
+        let bound = batch
+            .script
+            .parameters
+            .bind(stmt, is_last, &mut self.transcript);
         bound.map_err(|error| Outcome::failed(ERROR, &error.to_string()))?;
         // A checked batch comes from dq's own client, which may have ordered the values by their names.
-        let is_positional = parameters.named.is_empty() && !batch.options.checked;
-        let why = stmt
-            .filter(|_| is_positional)
-            .and_then(|it| misnumbered(it, taken));
-        why.map_or(Ok(()), |why| Err(Outcome::failed(RANGE, &why)))
+        if is_first && batch.script.parameters.named.is_empty() && !batch.options.checked {
+            check_numbers(batch.text.sql.rest(0))?;
+        }
+        Ok(())
     }
 
     /// Runs a statement to its end, and adds its rows to the response.

@@ -9,7 +9,9 @@
 //! - A migration that expects the cascade and restores those rows itself would double them. So the rest of the transaction
 //!   cannot insert into a table that the cascade would have reached, unless it has emptied that table.
 //!
-//! Any other drop runs as in SQLite, which keeps its count of deferred violations right.
+//! SQLite does not check foreign keys, but counts violations as rows come and go. The orphans of such a drop are missing from that
+//! count, so it goes wrong where they meet their parents again. So later drops, and the insert that refills a table which refers to
+//! itself, run with foreign keys off too, and the commit does not rely on the count. Any other drop runs as in SQLite.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,15 +21,19 @@ use dq_wire::sql::{Effect, Transaction};
 
 use crate::exec::handle::Prepared;
 
-/// The number of orphans that a foreign key to another table may have.
+/// The number of orphans that a foreign key between two other tables may have.
 const UNAFFECTED: i64 = i64::MAX;
 
 /// What the open transaction has dropped.
 #[derive(Debug, Default)]
 pub(in crate::exec) struct Drops {
     done: Vec<Dropped>,
-    /// The drop that is running, with foreign keys off.
+    /// The drop that is running.
     running: Option<Dropped>,
+    /// Foreign keys are off for the running statement.
+    is_suspended: bool,
+    /// A deferred key has been violated since the first drop or at that time, so the commit tolerates no orphan in any table.
+    had_violations: bool,
     /// The open savepoints, if the first of them has begun the transaction. Releasing that one commits.
     savepoints: Vec<String>,
     /// What they become if the running statement succeeds.
@@ -45,6 +51,7 @@ struct Dropped {
     orphans: BTreeMap<(Vec<u8>, Vec<u8>), i64>,
     /// The tables from which SQLite would have deleted rows.
     spared: BTreeSet<Vec<u8>>,
+    refers_to_itself: bool,
 }
 
 #[derive(Debug)]
@@ -67,11 +74,12 @@ impl Drops {
         if db.is_aborted() || prepared.has_columns && !prepared.writes() {
             return Ok(());
         }
+        self.had_violations |= !self.done.is_empty() && db.has_deferred_violations();
         let (actions, sql) = (prepared.stmt.actions(), prepared.stmt.sql());
         if prepared.is_drop {
             self.begin_drop(db, sql)
         } else if actions.inserts && !actions.changes_schema {
-            self.check_insert(db, sql)
+            self.begin_insert(db, sql)
         } else if actions.controls_transaction && !actions.begins && !actions.rolls_back {
             self.check_commit(db)
         } else if actions.controls_savepoint && (db.autocommit() || !self.savepoints.is_empty()) {
@@ -92,9 +100,11 @@ impl Drops {
     /// Records what a step has done.
     pub(super) fn after(&mut self, db: &mut Db, prepared: &Prepared, has_succeeded: bool) {
         let savepoints = std::mem::take(&mut self.next_savepoints);
-        if let Some(dropped) = self.running.take() {
+        if std::mem::take(&mut self.is_suspended) {
             let is_on = db.set_foreign_keys(true);
             is_on.expect("SQLite knows the option, with which they were switched off");
+        }
+        if let Some(dropped) = self.running.take() {
             self.done.extend(has_succeeded.then_some(dropped));
         } else if has_succeeded && prepared.stmt.actions().controls_savepoint {
             if !savepoints.is_empty() {
@@ -112,24 +122,21 @@ impl Drops {
         let Some(table) = db.target_table(sql)?.filter(|_| db.has_foreign_keys()) else {
             return Ok(());
         };
-        let keys = foreign_keys(db, &table.schema)?;
-        let mut first_child = None;
-        for key in &keys {
-            if key.parent == table.name
-                && key.child != table.name
-                && key.is_used(db, &table.schema)?
-            {
-                first_child = Some(&key.child);
-                break;
-            }
-        }
-        let Some(child) = first_child else {
-            return Ok(());
-        };
         if !has_rows(db, &table, &[])? {
             return Ok(());
         }
-        if db.autocommit() {
+        let mut children = BTreeSet::new();
+        for key in foreign_keys(db, &table.schema, &table.name)? {
+            if key.parent == table.name && key.is_used(db, &table.schema)? {
+                children.insert(key.child);
+            }
+        }
+        if children.is_empty() && self.done.is_empty() {
+            return Ok(());
+        }
+        // That cascade would run the table's triggers.
+        let refers_to_itself = children.remove(&table.name);
+        if let Some(child) = children.first().filter(|_| db.autocommit()) {
             let [table, child] = [&table.name, child].map(|name| String::from_utf8_lossy(name));
             return Err(Error {
                 code: CONSTRAINT_FOREIGNKEY,
@@ -140,6 +147,7 @@ impl Drops {
                 .into(),
             });
         }
+        let keys = foreign_keys(db, &table.schema, b"")?;
         let mut spared = BTreeSet::new();
         let mut parents = vec![&table.name];
         while let Some(parent) = parents.pop() {
@@ -153,7 +161,7 @@ impl Drops {
         }
         let mut orphans = BTreeMap::new();
         for key in keys {
-            let count = if key.parent == table.name {
+            let count = if key.parent == table.name || key.child == table.name {
                 match key.orphans(db, &table.schema) {
                     // The parent has no unique key, which the migration may be about to add.
                     Err(Error { code: ERROR, .. }) => 0,
@@ -168,15 +176,27 @@ impl Drops {
             schema_version: schema_version(db, &table.schema)?,
             orphans,
             spared,
+            refers_to_itself,
             table,
         };
-        db.set_foreign_keys(false)?;
+        self.had_violations |= db.has_deferred_violations();
+        self.suspend(db)?;
         self.running = Some(dropped);
         Ok(())
     }
 
-    fn check_insert(&mut self, db: &mut Db, sql: &[u8]) -> Result<(), Error> {
-        if self.done.iter().all(|dropped| dropped.spared.is_empty()) {
+    fn suspend(&mut self, db: &mut Db) -> Result<(), Error> {
+        db.set_foreign_keys(false)?;
+        self.is_suspended = true;
+        Ok(())
+    }
+
+    fn begin_insert(&mut self, db: &mut Db, sql: &[u8]) -> Result<(), Error> {
+        if self
+            .done
+            .iter()
+            .all(|it| it.spared.is_empty() && !it.refers_to_itself)
+        {
             return Ok(());
         }
         let Some(target) = db.target_table(sql)? else {
@@ -199,17 +219,25 @@ impl Drops {
             }
             spared.remove(&target.name);
         }
+        let is_tree = self
+            .done
+            .iter()
+            .any(|it| it.refers_to_itself && it.table == target);
+        if is_tree && !has_rows(db, &target, &[])? {
+            self.suspend(db)?;
+        }
         Ok(())
     }
 
     fn check_commit(&self, db: &mut Db) -> Result<(), Error> {
         let schemas: BTreeSet<_> = self.done.iter().map(|it| &it.table.schema).collect();
         for schema in schemas {
-            for key in foreign_keys(db, schema)? {
+            for key in foreign_keys(db, schema, b"")? {
                 let names = (key.child.clone(), key.parent.clone());
                 let drops = self.done.iter().filter(|it| it.table.schema == *schema);
                 let limits = drops.map(|it| (it.orphans.get(&names).map_or(0, |count| *count), it));
                 if let Some((limit, dropped)) = limits.min_by_key(|it| it.0)
+                    && let limit = if self.had_violations { 0 } else { limit }
                     && limit != UNAFFECTED
                     && key.orphans(db, schema)? > limit
                 {
@@ -252,15 +280,19 @@ impl ForeignKey {
     }
 }
 
-fn foreign_keys(db: &mut Db, schema: &[u8]) -> Result<Vec<ForeignKey>, Error> {
+/// Returns the foreign keys of at least those tables whose definitions contain `name`.
+fn foreign_keys(db: &mut Db, schema: &[u8], name: &[u8]) -> Result<Vec<ForeignKey>, Error> {
     // The search spares most tables a PRAGMA of their own.
     let sql = [
         b"SELECT t.name, k.[table], k.[from], k.seq, k.on_delete FROM ",
         &quoted(schema)[..],
-        b".sqlite_master t, pragma_foreign_key_list(t.name, ?) k WHERE t.type = 'table' AND instr(lower(t.sql), 'references')",
+        b".sqlite_master t, pragma_foreign_key_list(t.name, ?) k WHERE t.type = 'table' AND instr(lower(t.sql), ?) AND instr(lower(t.sql), 'references')",
     ];
     let mut stmt = db.prepare(&sql.concat())?.stmt.expect("it is a statement");
     stmt.bind(1, BindRef::Text(schema))?;
+    // A definition may have doubled the quotes in a name.
+    let unquoted = name.split(|byte| b"\"'`".contains(byte)).next();
+    stmt.bind(2, BindRef::Text(unquoted.unwrap_or_default()))?;
     let mut keys: Vec<ForeignKey> = Vec::new();
     while stmt.step()? == Step::Row {
         let text = |at| match stmt.column(at) {

@@ -124,10 +124,18 @@ impl Run<'_> {
                 if sql::is_blank(rest) {
                     return executed(&handle.db);
                 }
+                let is_first = text.offset == 0;
                 match self.next_statement(handle, text) {
                     Ok(true) => {}
                     Ok(false) => return executed(&handle.db),
                     Err(error) => return Outcome::sqlite(error),
+                }
+                if is_first && let Some(first) = &mut text.current {
+                    let has_more = !sql::is_blank(text.sql.rest(text.offset));
+                    let script = has_more.then(|| text.sql.rest(0));
+                    if let Err(outcome) = self.check_parameters(first, script, &text.params) {
+                        return outcome;
+                    }
                 }
                 if let Some(current) = &mut text.current
                     && let Err(outcome) = self.bind(current, &mut text.params, false)
@@ -169,7 +177,10 @@ impl Run<'_> {
             return Outcome::failed(12, "no statement with the given id");
         };
         if !call.bound {
-            if let Err(outcome) = self.bind(prepared, &mut call.params, false) {
+            let checked = self.check_parameters(prepared, None, &call.params);
+            if let Err(outcome) =
+                checked.and_then(|()| self.bind(prepared, &mut call.params, false))
+            {
                 prepared.stmt.clear_bindings();
                 return outcome;
             }
@@ -203,7 +214,8 @@ impl Run<'_> {
                 return Outcome::failed(1, "nonempty statement tail");
             }
             if let Some(current) = &mut text.current
-                && let Err(outcome) = self.bind(current, &mut text.params, true)
+                && let Err(outcome) = (self.check_parameters(current, None, &text.params))
+                    .and_then(|()| self.bind(current, &mut text.params, true))
             {
                 return outcome;
             }
@@ -226,7 +238,9 @@ impl Run<'_> {
             return Outcome::failed(12, "no statement with the given id");
         };
         if !call.bound {
-            if let Err(outcome) = self.bind(prepared, &mut call.params, true) {
+            let checked = self.check_parameters(prepared, None, &call.params);
+            if let Err(outcome) = checked.and_then(|()| self.bind(prepared, &mut call.params, true))
+            {
                 prepared.stmt.clear_bindings();
                 return outcome;
             }

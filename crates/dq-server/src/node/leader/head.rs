@@ -27,7 +27,7 @@ use dq_vfs::{Page, PageNo, Version, WriteSet};
 use dq_wire::command::set_commit_id;
 use dq_wire::encode_frames_header;
 use dq_wire::pages::CommitId;
-use dq_wire::receipts::{Receipt, ReceiptsEncoder, WriteId};
+use dq_wire::receipts::{Receipt, ReceiptsEncoder, WriteHash, WriteId};
 
 use super::write_lock::WriteLock;
 use crate::node::databases::{base_id, deltas};
@@ -168,9 +168,9 @@ impl Head {
     }
 
     /// Adds the hash of go-dqlite's request for the transaction that was just published.
-    pub(crate) fn add_hash(&mut self, answered: u64, id: ConnId, hash: u64) {
+    pub(crate) fn add_hash(&mut self, answered: u64, write: WriteHash) {
         if let Some(batch) = self.batches.back_mut() {
-            batch.receipts.push_hash(answered, id, hash);
+            batch.receipts.push_hash(answered, write);
         }
     }
 

@@ -292,8 +292,10 @@ impl Replica {
         };
         head.publish_last_chunk(begin, &pages, version.clone());
         self.with(large.conn, |node, conn| {
+            let goes_on =
+                (large.finished.as_ref()).is_some_and(|it| matches!(it.outcome, Outcome::Yield));
             node.leadership
-                .record_published(conn, &name, pages.len(), number);
+                .record_published(conn, &name, pages.len(), number, goes_on);
             match large.finished {
                 Some(mut finished) => {
                     finished.handle.db().published(&version);

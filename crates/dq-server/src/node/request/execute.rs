@@ -20,25 +20,35 @@ use crate::node::sessions::activity;
 use crate::node::sessions::connection::{Conn, Session};
 use crate::node::{Leadership, Output, Replica, RunTime, ruled_out};
 use crate::transaction::Report;
+use dq_wire::receipts::WriteHash;
 
 /// How many jobs of one script may run on the event loop. The rest go through a worker, for fairness.
 const INLINE_YIELDS: u32 = 256;
 
 impl Leadership {
-    /// Records that a connection's request published version `number`, which changed `pages` pages.
+    /// Records that a connection's request published version `number`, which changed `pages` pages. `goes_on` means that it
+    /// has more statements.
     pub(crate) fn record_published(
         &mut self,
         conn: &mut Conn,
         name: &Bytes,
         pages: usize,
         number: u64,
+        goes_on: bool,
     ) {
         if let Some(leader) = &mut self.leader {
             leader.pipeline.executed(name, pages);
             if let Some(hash) = conn.go.as_ref().and_then(|go| go.hash)
                 && let Some(head) = leader.heads.get_mut(name)
             {
-                head.add_hash(leader.answered, conn.id, hash);
+                head.add_hash(
+                    leader.answered,
+                    WriteHash {
+                        connection: conn.id,
+                        hash,
+                        goes_on,
+                    },
+                );
             }
         }
         if let Some(write) = conn.write_id()
@@ -234,7 +244,8 @@ impl Replica {
             self.close_session(conn);
             return self.finish_failed(conn, FULL.code, &self.raft.no_space_message());
         }
-        if let Err(why) = self.publish(conn, &name, &mut handle, &write_sets) {
+        let goes_on = matches!(outcome, Outcome::Yield);
+        if let Err(why) = self.publish(conn, &name, &mut handle, &write_sets, goes_on) {
             log::error!("node {}: a commit was refused: {why}", self.settings.id);
             // The head has not changed, but SQLite believes it has committed.
             self.close_session(conn);
@@ -411,6 +422,7 @@ impl Replica {
         name: &Bytes,
         handle: &mut Handle,
         write_sets: &[WriteSet],
+        goes_on: bool,
     ) -> Result<(), PublishError> {
         // All write sets of a job name the same base, but each applies on top of the previous one.
         let Some(first) = write_sets.first() else {
@@ -442,7 +454,7 @@ impl Replica {
             let version = head.publish(write_set, number)?;
             handle.db().published(&version);
             self.leadership
-                .record_published(conn, name, write_set.pages.len(), number);
+                .record_published(conn, name, write_set.pages.len(), number, goes_on);
         }
         Ok(())
     }

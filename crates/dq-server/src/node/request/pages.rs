@@ -837,7 +837,8 @@ impl Replica {
             return self.abort_page_commit(conn, name, &NOT_LOCKED);
         };
         let pages = write_set.pages.len();
-        self.leadership.record_published(conn, name, pages, number);
+        self.leadership
+            .record_published(conn, name, pages, number, false);
         self.pages_published(conn, name, &version);
     }
 

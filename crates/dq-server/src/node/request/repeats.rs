@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use dq_wire::DecodeError;
-use dq_wire::receipts::WriteHashes;
+use dq_wire::receipts::{WriteHash, WriteHashes};
 
 use crate::node::Replica;
 
@@ -17,6 +17,12 @@ const ANSWERED_MS: u64 = 1_000;
 /// For how long a new leader expects the repeated writes.
 const EXPECTED_MS: u64 = 30_000;
 
+/// For how long a script is taken to be running after its last commit. Nothing tells the followers when it ends without another.
+const SCRIPT_MS: u64 = 600_000;
+
+/// For how many connections such a script is remembered.
+const SCRIPTS_MAX: usize = 1_024;
+
 /// The writes in other leaders' entries that may not have been answered.
 #[derive(Debug, Default)]
 pub(crate) struct Unanswered {
@@ -24,8 +30,10 @@ pub(crate) struct Unanswered {
     term: u64,
     /// The writes of that term by their connection, which sends the next one only after a response.
     current: BTreeMap<u64, Write>,
-    /// Those of the term before it.
-    previous: BTreeMap<u64, Write>,
+    /// The same for requests that have gone on after their commit.
+    scripts: BTreeMap<u64, Write>,
+    /// Both of those for the term before it.
+    previous: [BTreeMap<u64, Write>; 2],
     /// Writes that were in the log at the start count only after this index.
     pub(crate) ignored_until: u64,
 }
@@ -41,7 +49,7 @@ impl Unanswered {
     /// Records the term of an entry that is being applied.
     pub(crate) fn see_term(&mut self, term: u64) {
         if std::mem::replace(&mut self.term, term) != term {
-            self.previous = std::mem::take(&mut self.current);
+            self.previous = [&mut self.current, &mut self.scripts].map(std::mem::take);
         }
     }
 
@@ -56,13 +64,27 @@ impl Unanswered {
         }
         self.current
             .retain(|_, write| write.index > hashes.answered);
-        for (connection, hash) in hashes.writes {
+        for WriteHash {
+            connection,
+            hash,
+            goes_on,
+        } in hashes.writes
+        {
             let write = Write {
                 hash,
                 index,
                 applied_at: now,
             };
-            self.current.insert(connection, write);
+            let (to, other) = if goes_on {
+                (&mut self.scripts, &mut self.current)
+            } else {
+                (&mut self.current, &mut self.scripts)
+            };
+            to.insert(connection, write);
+            other.remove(&connection);
+            if self.scripts.len() > SCRIPTS_MAX {
+                self.scripts.pop_first();
+            }
         }
     }
 
@@ -76,9 +98,11 @@ impl Unanswered {
     }
 
     /// Returns the hashes for a leader that has just applied its first entry.
-    pub(crate) fn take_previous(&mut self) -> Vec<u64> {
-        let writes = std::mem::take(&mut self.previous);
-        writes.into_values().map(|write| write.hash).collect()
+    pub(crate) fn take_previous(&mut self, now: u64) -> Vec<u64> {
+        let [writes, mut scripts] = std::mem::take(&mut self.previous);
+        scripts.retain(|_, write| write.applied_at + SCRIPT_MS > now);
+        let all = writes.into_values().chain(scripts.into_values());
+        all.map(|write| write.hash).collect()
     }
 }
 
@@ -107,11 +131,22 @@ mod tests {
 
     use super::*;
 
+    /// The hash of a request that goes on.
+    const SCRIPT: u64 = 99;
+
     /// Applies an entry of term 1, whose leader had answered all up to `answered`.
     fn apply(to: &mut Unanswered, now: u64, index: u64, answered: u64, writes: &[(u64, u64)]) {
         let mut trailer = ReceiptsEncoder::default();
-        for (connection, hash) in writes {
-            trailer.push_hash(answered, *connection, *hash);
+        for &(connection, hash) in writes {
+            let goes_on = hash == SCRIPT;
+            trailer.push_hash(
+                answered,
+                WriteHash {
+                    connection,
+                    hash,
+                    goes_on,
+                },
+            );
         }
         to.see_term(1);
         to.record(now, index, Ok(&trailer.finish()));
@@ -119,7 +154,7 @@ mod tests {
 
     fn elect(mut unanswered: Unanswered) -> Vec<u64> {
         unanswered.see_term(unanswered.term + 1);
-        unanswered.take_previous()
+        unanswered.take_previous(SCRIPT_MS)
     }
 
     fn under_load() -> Unanswered {
@@ -140,6 +175,16 @@ mod tests {
         let mut unanswered = under_load();
         unanswered.leader_heard(|| Some(ANSWERED_MS));
         assert_eq!(elect(unanswered), [21, 21]);
+    }
+
+    #[test]
+    fn script_is_expected_until_its_next_commit_or_for_long() {
+        let mut unanswered = Unanswered::default();
+        apply(&mut unanswered, 0, 1, 0, &[(1, SCRIPT)]);
+        apply(&mut unanswered, 1, 2, 1, &[(2, SCRIPT), (3, SCRIPT)]);
+        apply(&mut unanswered, 2, 3, 2, &[(3, 30)]);
+        unanswered.leader_heard(|| Some(2 * ANSWERED_MS));
+        assert_eq!(elect(unanswered), [SCRIPT]);
     }
 
     #[test]

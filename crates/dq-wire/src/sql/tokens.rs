@@ -1,13 +1,13 @@
-//! A SQL tokenizer that distinguishes only what the client needs.
+//! A SQL tokenizer that distinguishes only words, parameters and the structure of a script.
 //!
 //! Comments and whitespace are skipped. Literals, quoted names and operators are all [`Token::Other`], since they
 //! contain no keywords, parameters, parentheses or semicolons.
 
-use dq_wire::sql::{self, Lexeme, is_name};
+use crate::sql::{self, Lexeme, is_name};
 
 /// A SQL token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Token<'a> {
+pub enum Token<'a> {
     /// A keyword, or an unquoted name.
     Word(&'a str),
     /// `?`, `?NNN`, `:name`, `@name`, `#name` or `$name`.
@@ -24,14 +24,15 @@ pub(super) enum Token<'a> {
 
 /// An iterator over the tokens of a SQL string.
 #[derive(Debug, Clone)]
-pub(super) struct Tokens<'a> {
+pub struct Tokens<'a> {
     /// The text from the last token on.
     last: &'a str,
     rest: &'a str,
 }
 
 impl<'a> Tokens<'a> {
-    pub(super) fn new(sql: &'a str) -> Tokens<'a> {
+    /// Starts before the first token.
+    pub fn new(sql: &'a str) -> Tokens<'a> {
         Tokens {
             last: sql,
             rest: sql,
@@ -39,12 +40,12 @@ impl<'a> Tokens<'a> {
     }
 
     /// Returns the input from the start of the last token, which is empty once the iterator is exhausted.
-    pub(super) fn since_last(&self) -> &'a str {
+    pub fn since_last(&self) -> &'a str {
         self.last
     }
 
     /// Returns the last token as it is written.
-    pub(super) fn text(&self) -> &'a str {
+    pub fn text(&self) -> &'a str {
         &self.last[..self.last.len() - self.rest.len()]
     }
 
