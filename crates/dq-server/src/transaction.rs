@@ -23,8 +23,8 @@
 //! go-dqlite needs [further rules](Pooled) if no proxy looks after it.
 
 use dq_wire::codes::wire::{
-    ABORT_ROLLBACK, BUSY, BUSY_SNAPSHOT, CONSTRAINT, CONSTRAINT_FOREIGNKEY, FULL, INTERRUPT, IOERR,
-    LEADERSHIP_LOST, NOT_LEADER,
+    ABORT_ROLLBACK, BUSY, BUSY_SNAPSHOT, CONSTRAINT, FULL, INTERRUPT, IOERR, LEADERSHIP_LOST,
+    NOT_LEADER,
 };
 use dq_wire::driver::Driver;
 use dq_wire::header::request_type::{EXEC, EXEC_SQL, PREPARE};
@@ -456,12 +456,7 @@ impl Pooled {
         if self.state == PoolState::Lost {
             self.state = PoolState::told(&sql);
         }
-        // Only the RELEASE that commits can fail on a foreign key.
-        let is_last_release = sql.is_single
-            && matches!(sql.first, Effect::Release(_))
-            && code == CONSTRAINT_FOREIGNKEY;
-        let was_to_end =
-            sql.ends_with_commit || is_last_release || sql.is_balanced && !self.was_open;
+        let was_to_end = sql.ends_with_commit || sql.is_balanced && !self.was_open;
         let rolls_back = is_open && was_to_end;
         if rolls_back {
             self.state = PoolState::CommitFailed;

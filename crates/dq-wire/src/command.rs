@@ -55,6 +55,9 @@ const DELTAS: u8 = 6;
 /// The first bytes of a BARRIER entry that records an eviction.
 const EVICTION: [u8; 2] = *b"ev";
 
+/// The same for one that records the end of a script.
+const SCRIPT_END: [u8; 2] = *b"se";
+
 /// The payload of a COMMAND entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Command<'a> {
@@ -285,6 +288,22 @@ pub fn encode_eviction(id: CommitId) -> [u8; WORD] {
 /// Returns the evicted transaction in the payload of a BARRIER entry, if it names one.
 pub fn evicted_id(payload: &[u8]) -> Option<CommitId> {
     commit_id(payload.iter().copied()).filter(|_| payload.starts_with(&EVICTION))
+}
+
+/// Returns the payload of a BARRIER entry which records that a request has ended after a write that
+/// [went on](crate::receipts::WriteHash::goes_on). The number of its connection has 48 bits.
+pub fn encode_script_end(connection: u64) -> [u8; WORD] {
+    let mut payload = (connection << 16).to_le_bytes();
+    payload[..2].copy_from_slice(&SCRIPT_END);
+    payload
+}
+
+/// Returns the connection in the payload of a BARRIER entry, if that records the end of its script.
+pub fn ended_script(payload: &[u8]) -> Option<u64> {
+    let word = payload
+        .first_chunk()
+        .filter(|it| it.starts_with(&SCRIPT_END))?;
+    Some(u64::from_le_bytes(*word) >> 16)
 }
 
 /// Returns whether a command that begins with these bytes is a PIECE.

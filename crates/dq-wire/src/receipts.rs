@@ -277,18 +277,6 @@ impl WriteHashes {
         let writes = writes.collect::<Result<_, DecodeError>>()?;
         Ok(Some(WriteHashes { answered, writes }))
     }
-
-    fn put(&self, out: &mut Vec<u8>) {
-        out.reserve_exact(WORD * (2 + 3 * self.writes.len()));
-        out.extend_from_slice(HASHES_MARKER);
-        put_u32(out, self.writes.len() as u32);
-        put_u64(out, self.answered);
-        for write in &self.writes {
-            put_u64(out, write.connection);
-            put_u64(out, write.hash);
-            put_u64(out, write.goes_on.into());
-        }
-    }
 }
 
 /// Builds the trailer of a command.
@@ -298,7 +286,8 @@ pub struct ReceiptsEncoder {
     count: u32,
     /// The last receipt, and its offset.
     last: Option<(WriteId, usize)>,
-    hashes: WriteHashes,
+    /// The encoded [`WriteHashes`].
+    hashes: Vec<u8>,
 }
 
 impl ReceiptsEncoder {
@@ -325,8 +314,21 @@ impl ReceiptsEncoder {
 
     /// Adds a write to the [`WriteHashes`].
     pub fn push_hash(&mut self, answered: u64, write: WriteHash) {
-        self.hashes.answered = answered;
-        self.hashes.writes.push(write);
+        const HEADER: usize = 2 * WORD;
+        const WRITE: usize = 3 * WORD;
+        let out = &mut self.hashes;
+        if out.is_empty() {
+            // Most entries have one write, and `finish` then neither copies nor shrinks this.
+            *out = Vec::with_capacity(HEADER + WRITE);
+            out.extend_from_slice(HASHES_MARKER);
+            out.resize(HEADER, 0);
+        }
+        put_u64(out, write.connection);
+        put_u64(out, write.hash);
+        put_u64(out, write.goes_on.into());
+        let count = ((out.len() - HEADER) / WRITE) as u32;
+        out[HASHES_MARKER.len()..WORD].copy_from_slice(&count.to_le_bytes());
+        out[WORD..HEADER].copy_from_slice(&answered.to_le_bytes());
     }
 
     /// Returns the request of the last receipt.
@@ -336,12 +338,11 @@ impl ReceiptsEncoder {
 
     /// Returns the trailer, which is empty if there are neither receipts nor hashes.
     pub fn finish(mut self) -> Box<[u8]> {
-        if let Some(count) = self.bytes.get_mut(ENTRY_MARKER.len()..WORD) {
-            count.copy_from_slice(&self.count.to_le_bytes());
-        }
-        if !self.hashes.writes.is_empty() {
-            self.hashes.put(&mut self.bytes);
-        }
+        let Some(count) = self.bytes.get_mut(ENTRY_MARKER.len()..WORD) else {
+            return self.hashes.into();
+        };
+        count.copy_from_slice(&self.count.to_le_bytes());
+        self.bytes.append(&mut self.hashes);
         self.bytes.into()
     }
 }

@@ -58,8 +58,11 @@ fn writes_after_a_failed_commit_are_stored() {
             go.ok("exec", &format!("{begin}; {ORPHAN}"));
             go.fails(CONSTRAINT_FOREIGNKEY, "exec", end, &[]);
             go.ok("exec", NOTE);
+            go.ok("exec", begin);
+            go.fails(ERROR, "exec", &format!("{NOTE}; MISTAKE; {end}"), &[]);
+            go.ok("exec", NOTE);
         }
-        assert_eq!(db.number(NOTES), 10);
+        assert_eq!(db.number(NOTES), 12);
     });
 }
 

@@ -135,6 +135,20 @@ fn script_is_not_repeated_when_its_leader_crashes_in_a_later_statement() {
 }
 
 #[test]
+fn script_that_has_been_answered_is_not_refused_after_a_crash() {
+    on_server_and_library(|scene| {
+        let script = "INSERT INTO t VALUES (1); CREATE TABLE IF NOT EXISTS t (n)";
+        scene.go.ok("exec", script);
+        // Its entry follows the one that ends the script.
+        testutil::pool(&scene.servers, "app").run("INSERT INTO t VALUES (2)");
+        let leader = leader_of(&scene.servers);
+        scene.servers[leader].kill().expect("it runs");
+        scene.go.ok("exec", script);
+        assert_eq!(scene.count(1), 2);
+    });
+}
+
+#[test]
 fn same_write_is_not_refused_after_a_handover_or_a_stop() {
     needs!(Kind::Dq, "go");
     let mut scene = Scene::start(Kind::Dq, CLIENTS[1]);

@@ -78,9 +78,10 @@ fn misnumbered_and_missing_parameters_are_refused() {
             assert_contains!(message, "1 parameter in the SQL, 0 given");
         }
         for second in [SWAPPED, "UPDATE user SET name = ? WHERE id IN (?, ?)"] {
-            let script = format!("DELETE FROM user; {second}");
+            let script = format!("PRAGMA foreign_keys = OFF; DELETE FROM user; {second}");
             go.fails(RANGE, "exec", &script, &[Integer(1), Integer(2)]);
         }
+        assert_eq!(go.ok("first", "PRAGMA foreign_keys"), "1");
         assert_eq!(db.rows::<String>(NAMES), ["first", "second"]);
 
         for sql in [

@@ -130,19 +130,19 @@ fn drop_of_a_tree_runs_no_trigger() {
 }
 
 #[test]
-fn tree_can_be_copied_out_and_back() {
-    let rebuild = format!(
-        "{TREE}; CREATE TABLE leaf (t REFERENCES t ON DELETE CASCADE); INSERT INTO t VALUES (1, NULL), (2, 3), (3, 1); \
-         INSERT INTO leaf VALUES (3), (2), (2); BEGIN; CREATE TABLE copy AS SELECT * FROM t; DROP TABLE t; {TREE}"
-    );
-    check(
-        &format!("{rebuild}; INSERT INTO t SELECT * FROM copy; COMMIT"),
-        0,
-        ALL,
-    );
-    let partial =
-        format!("{rebuild}; INSERT INTO t SELECT * FROM copy WHERE id > 1; !COMMIT; ROLLBACK");
-    check(&partial, CONSTRAINT_FOREIGNKEY, ALL);
+fn dropping_a_child_resolves_its_deferred_violations() {
+    let setup = "CREATE TABLE post (id INTEGER PRIMARY KEY); INSERT INTO post VALUES (1); \
+        CREATE TABLE note (id INTEGER PRIMARY KEY, up REFERENCES note, post REFERENCES post DEFERRABLE INITIALLY DEFERRED); \
+        INSERT INTO note VALUES (1, 1, 1)";
+    for begin in ["BEGIN", "BEGIN; REBUILD"] {
+        check(
+            &format!(
+                "{setup}; {begin}; DELETE FROM post; DROP TABLE post; DROP TABLE note; COMMIT"
+            ),
+            0,
+            ALL,
+        );
+    }
 }
 
 #[test]

@@ -103,6 +103,11 @@ impl Handle {
         self.db.interrupt_handle()
     }
 
+    /// Returns the open savepoints, if the first of them has begun the transaction.
+    pub(crate) fn savepoints(&self) -> &[String] {
+        self.drops.as_ref().map_or(&[], |drops| &drops.savepoints)
+    }
+
     /// Returns the SQLite connection.
     pub fn db(&mut self) -> &mut Db {
         &mut self.db

@@ -18,47 +18,59 @@ pub(super) fn check_numbers(sql: &[u8]) -> Result<(), Outcome> {
     why.map_or(Ok(()), |why| Err(Outcome::failed(RANGE, &why)))
 }
 
+/// Returns whether SQL may have several statements.
+pub(super) fn may_be_script(sql: &[u8]) -> bool {
+    sql.contains(&b';') && !sql::is_blank(&sql[sql.iter().take_while(|it| **it != b';').count()..])
+}
+
+/// Refuses SQL that has more parameters than values.
+fn check_count(sql: &[u8], expected: usize, params: &ParamsBuf) -> Result<(), Outcome> {
+    let given = params.count();
+    // A plan is often asked for without values.
+    if expected <= given || sql::is_explain(sql) {
+        return Ok(());
+    }
+    let plural = if expected == 1 { "" } else { "s" };
+    let why = format!(
+        "{expected} parameter{plural} in the SQL, {given} given: pass a value for each, also for NULL"
+    );
+    Err(Outcome::failed(RANGE, &why))
+}
+
 impl Run<'_> {
-    /// Refuses a request whose parameters would get other values than the client means, or none. `first` is its first
-    /// statement, and `script` is all of its SQL if it has more.
+    /// dq's own client makes the checks itself, and alone knows whether it has ordered the values by their names.
+    fn checks_parameters(&self) -> bool {
+        !self.rights.follows_c_dqlite && self.rights.typed_null != TypedNull::Exact
+    }
+
+    /// Refuses a statement whose parameters would get other values than the client means, or none.
     pub(super) fn check_parameters(
         &self,
-        first: &mut Prepared,
-        script: Option<&[u8]>,
+        prepared: &mut Prepared,
         params: &ParamsBuf,
     ) -> Result<(), Outcome> {
-        // dq's own client makes these checks itself, and alone knows whether it has ordered the values by their names.
-        if self.rights.follows_c_dqlite || self.rights.typed_null == TypedNull::Exact {
+        let count = prepared.stmt.param_count();
+        if count == 0 || !self.checks_parameters() {
             return Ok(());
         }
-        let expected = match script.map(sql::until_nul) {
-            Some(script) if !script.iter().any(|byte| b"?$:@#".contains(byte)) => 0,
-            // Its later statements cannot be prepared before the earlier ones have run.
-            Some(script) => {
-                check_numbers(script)?;
-                Numbering::of(&String::from_utf8_lossy(script))
-                    .texts()
-                    .len()
-            }
-            None => {
-                let count = first.stmt.param_count();
-                if count > 0 && !first.is_well_numbered {
-                    check_numbers(first.stmt.sql())?;
-                    first.is_well_numbered = true;
-                }
-                count
-            }
-        };
-        let given = params.count();
-        // A plan is often asked for without values.
-        if expected <= given || sql::is_explain(first.stmt.sql()) {
+        if !prepared.is_well_numbered {
+            check_numbers(prepared.stmt.sql())?;
+            prepared.is_well_numbered = true;
+        }
+        check_count(prepared.stmt.sql(), count, params)
+    }
+
+    /// The same for a script, of which nothing is prepared yet, since preparing a PRAGMA runs it.
+    pub(super) fn check_script(&self, script: &[u8], params: &ParamsBuf) -> Result<(), Outcome> {
+        let script = sql::until_nul(script);
+        if !self.checks_parameters() || !script.iter().any(|byte| b"?$:@#".contains(byte)) {
             return Ok(());
         }
-        let plural = if expected == 1 { "" } else { "s" };
-        let why = format!(
-            "{expected} parameter{plural} in the SQL, {given} given: pass a value for each, also for NULL"
-        );
-        Err(Outcome::failed(RANGE, &why))
+        check_numbers(script)?;
+        let count = Numbering::of(&String::from_utf8_lossy(script))
+            .texts()
+            .len();
+        check_count(script, count, params)
     }
 
     /// Binds as many values as the statement has parameters. A query has to take all that are left.

@@ -251,6 +251,7 @@ impl Replica {
         self.resume_dumps();
         // Send the responses that are ready first, because a graceful stop waits for them.
         self.serve_runnable();
+        self.report_ended_scripts();
         self.advance_handovers();
         self.run_due();
         let stops = self.poll_quiesce();

@@ -359,7 +359,10 @@ fn go_leaves_no_transaction_open_that_was_to_commit() {
         (true, "COMMIT", false, false),
         (true, "COMMIT; BEGIN; INSERT", true, false),
         (true, "INSERT", true, false),
-        (true, "RELEASE a", true, true),
+        (true, "RELEASE outer", true, true),
+        (true, "INSERT; RELEASE outer", true, true),
+        (true, "INSERT; RELEASE a", true, false),
+        (true, "INSERT; SAVEPOINT outer; RELEASE outer", true, false),
         (true, "SAVEPOINT a; INSERT; RELEASE a", true, false),
         (false, "SAVEPOINT a; INSERT; RELEASE a", true, true),
         (false, "BEGIN; SAVEPOINT a; INSERT; RELEASE a", true, false),
@@ -369,7 +372,8 @@ fn go_leaves_no_transaction_open_that_was_to_commit() {
     ] {
         let mut pool = pooled(PoolState::Usable);
         pool.admit(was_open, EXEC_SQL, || Outline::of(sql));
-        let found = pool.failed(CONSTRAINT_FOREIGNKEY, false, is_open, || Outline::of(sql));
+        let outline = || Outline::within(sql, &["outer", "a"].map(String::from));
+        let found = pool.failed(UNIQUE, false, is_open, outline);
         assert_eq!(found, (None, rolls_back), "{sql}");
         assert_eq!(pool.state == PoolState::CommitFailed, rolls_back, "{sql}");
     }

@@ -38,7 +38,7 @@ pub struct Outline {
     pub first: Effect,
     /// It has exactly one statement.
     pub is_single: bool,
-    /// It has a COMMIT, and no later statement begins or ends a transaction or a savepoint.
+    /// It has a COMMIT or a RELEASE that commits, and no later statement begins or ends a transaction or a savepoint.
     pub ends_with_commit: bool,
     /// It ends each transaction that it begins, with BEGIN or with SAVEPOINT.
     pub is_balanced: bool,
@@ -47,6 +47,11 @@ pub struct Outline {
 impl Outline {
     /// Classifies a script.
     pub fn of(sql: &str) -> Outline {
+        Outline::within(sql, &[])
+    }
+
+    /// Classifies a script that has failed with these savepoints open, of which the first has begun the transaction.
+    pub fn within(sql: &str, savepoints: &[String]) -> Outline {
         let last = statements(sql)
             .map(Effect::of)
             .filter(|it| *it != Effect::None)
@@ -57,7 +62,15 @@ impl Outline {
         Outline {
             first: first.map_or(Effect::None, Effect::of),
             is_single: first.is_some() && statements.next().is_none(),
-            ends_with_commit: last == Some(Effect::Commits),
+            ends_with_commit: match last {
+                // If the script sets that savepoint anew, it releases the inner one.
+                Some(Effect::Release(name)) => {
+                    savepoints.iter().rposition(|it| *it == name) == Some(0)
+                        && !self::statements(sql)
+                            .any(|it| Effect::of(it) == Effect::Savepoint(name.clone()))
+                }
+                last => last == Some(Effect::Commits),
+            },
             is_balanced: after == Transaction::None,
         }
     }

@@ -10,8 +10,8 @@
 //!   cannot insert into a table that the cascade would have reached, unless it has emptied that table.
 //!
 //! SQLite does not check foreign keys, but counts violations as rows come and go. The orphans of such a drop are missing from that
-//! count, so it goes wrong where they meet their parents again. So later drops, and the insert that refills a table which refers to
-//! itself, run with foreign keys off too, and the commit does not rely on the count. Any other drop runs as in SQLite.
+//! count, so it goes wrong where they meet their parents again. So later drops run with foreign keys off too, and the
+//! commit does not rely on the count. Any other drop runs as in SQLite.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,14 +28,12 @@ const UNAFFECTED: i64 = i64::MAX;
 #[derive(Debug, Default)]
 pub(in crate::exec) struct Drops {
     done: Vec<Dropped>,
-    /// The drop that is running.
+    /// The drop that is running, with foreign keys off.
     running: Option<Dropped>,
-    /// Foreign keys are off for the running statement.
-    is_suspended: bool,
     /// A deferred key has been violated since the first drop or at that time, so the commit tolerates no orphan in any table.
     had_violations: bool,
     /// The open savepoints, if the first of them has begun the transaction. Releasing that one commits.
-    savepoints: Vec<String>,
+    pub(in crate::exec) savepoints: Vec<String>,
     /// What they become if the running statement succeeds.
     next_savepoints: Vec<String>,
 }
@@ -51,7 +49,6 @@ struct Dropped {
     orphans: BTreeMap<(Vec<u8>, Vec<u8>), i64>,
     /// The tables from which SQLite would have deleted rows.
     spared: BTreeSet<Vec<u8>>,
-    refers_to_itself: bool,
 }
 
 #[derive(Debug)]
@@ -79,7 +76,7 @@ impl Drops {
         if prepared.is_drop {
             self.begin_drop(db, sql)
         } else if actions.inserts && !actions.changes_schema {
-            self.begin_insert(db, sql)
+            self.check_insert(db, sql)
         } else if actions.controls_transaction && !actions.begins && !actions.rolls_back {
             self.check_commit(db)
         } else if actions.controls_savepoint && (db.autocommit() || !self.savepoints.is_empty()) {
@@ -100,11 +97,9 @@ impl Drops {
     /// Records what a step has done.
     pub(super) fn after(&mut self, db: &mut Db, prepared: &Prepared, has_succeeded: bool) {
         let savepoints = std::mem::take(&mut self.next_savepoints);
-        if std::mem::take(&mut self.is_suspended) {
+        if let Some(dropped) = self.running.take() {
             let is_on = db.set_foreign_keys(true);
             is_on.expect("SQLite knows the option, with which they were switched off");
-        }
-        if let Some(dropped) = self.running.take() {
             self.done.extend(has_succeeded.then_some(dropped));
         } else if has_succeeded && prepared.stmt.actions().controls_savepoint {
             if !savepoints.is_empty() {
@@ -131,11 +126,12 @@ impl Drops {
                 children.insert(key.child);
             }
         }
-        if children.is_empty() && self.done.is_empty() {
+        // A cascade within the table would run its triggers.
+        let is_risky = children.remove(&table.name) || !self.done.is_empty();
+        // Only with foreign keys on does SQLite take the table's own violations off its count.
+        if children.is_empty() && (!is_risky || db.has_deferred_violations()) {
             return Ok(());
         }
-        // That cascade would run the table's triggers.
-        let refers_to_itself = children.remove(&table.name);
         if let Some(child) = children.first().filter(|_| db.autocommit()) {
             let [table, child] = [&table.name, child].map(|name| String::from_utf8_lossy(name));
             return Err(Error {
@@ -176,27 +172,16 @@ impl Drops {
             schema_version: schema_version(db, &table.schema)?,
             orphans,
             spared,
-            refers_to_itself,
             table,
         };
         self.had_violations |= db.has_deferred_violations();
-        self.suspend(db)?;
+        db.set_foreign_keys(false)?;
         self.running = Some(dropped);
         Ok(())
     }
 
-    fn suspend(&mut self, db: &mut Db) -> Result<(), Error> {
-        db.set_foreign_keys(false)?;
-        self.is_suspended = true;
-        Ok(())
-    }
-
-    fn begin_insert(&mut self, db: &mut Db, sql: &[u8]) -> Result<(), Error> {
-        if self
-            .done
-            .iter()
-            .all(|it| it.spared.is_empty() && !it.refers_to_itself)
-        {
+    fn check_insert(&mut self, db: &mut Db, sql: &[u8]) -> Result<(), Error> {
+        if self.done.iter().all(|dropped| dropped.spared.is_empty()) {
             return Ok(());
         }
         let Some(target) = db.target_table(sql)? else {
@@ -219,13 +204,6 @@ impl Drops {
             }
             spared.remove(&target.name);
         }
-        let is_tree = self
-            .done
-            .iter()
-            .any(|it| it.refers_to_itself && it.table == target);
-        if is_tree && !has_rows(db, &target, &[])? {
-            self.suspend(db)?;
-        }
         Ok(())
     }
 
@@ -243,11 +221,18 @@ impl Drops {
                 {
                     let [table, child, parent] = [&dropped.table.name, &key.child, &key.parent]
                         .map(|name| String::from_utf8_lossy(name));
+                    let advice = if parent == table {
+                        format!(
+                            "Copy those rows too. To delete what refers to them instead, run DELETE FROM {table} before the drop"
+                        )
+                    } else {
+                        format!("PRAGMA foreign_key_check({child}) lists them")
+                    };
                     return Err(Error {
                         code: CONSTRAINT_FOREIGNKEY,
                         message: format!(
                             "FOREIGN KEY constraint failed: after DROP TABLE {table}, rows of {child} refer to rows that \
-                             {parent} does not have. Copy those rows too, or run DELETE FROM {table} before the drop"
+                             {parent} does not have. {advice}"
                         )
                         .into(),
                     });

@@ -7,6 +7,7 @@ use dq_wire::codes::wire::TOOBIG;
 use dq_wire::{RowsEncoder, RowsEnd};
 
 use super::handle::{Handle, Prepared, lookup};
+use super::parameters::may_be_script;
 use super::transcript::Transcript;
 use super::values::row_size;
 use super::{
@@ -124,18 +125,23 @@ impl Run<'_> {
                 if sql::is_blank(rest) {
                     return executed(&handle.db);
                 }
-                let is_first = text.offset == 0;
+                let is_single = text.offset == 0 && !may_be_script(rest);
+                if text.offset == 0
+                    && !is_single
+                    && let Err(outcome) = self.check_script(rest, &text.params)
+                {
+                    return outcome;
+                }
                 match self.next_statement(handle, text) {
                     Ok(true) => {}
                     Ok(false) => return executed(&handle.db),
                     Err(error) => return Outcome::sqlite(error),
                 }
-                if is_first && let Some(first) = &mut text.current {
-                    let has_more = !sql::is_blank(text.sql.rest(text.offset));
-                    let script = has_more.then(|| text.sql.rest(0));
-                    if let Err(outcome) = self.check_parameters(first, script, &text.params) {
-                        return outcome;
-                    }
+                if is_single
+                    && let Some(only) = &mut text.current
+                    && let Err(outcome) = self.check_parameters(only, &text.params)
+                {
+                    return outcome;
                 }
                 if let Some(current) = &mut text.current
                     && let Err(outcome) = self.bind(current, &mut text.params, false)
@@ -177,7 +183,7 @@ impl Run<'_> {
             return Outcome::failed(12, "no statement with the given id");
         };
         if !call.bound {
-            let checked = self.check_parameters(prepared, None, &call.params);
+            let checked = self.check_parameters(prepared, &call.params);
             if let Err(outcome) =
                 checked.and_then(|()| self.bind(prepared, &mut call.params, false))
             {
@@ -214,7 +220,7 @@ impl Run<'_> {
                 return Outcome::failed(1, "nonempty statement tail");
             }
             if let Some(current) = &mut text.current
-                && let Err(outcome) = (self.check_parameters(current, None, &text.params))
+                && let Err(outcome) = (self.check_parameters(current, &text.params))
                     .and_then(|()| self.bind(current, &mut text.params, true))
             {
                 return outcome;
@@ -238,7 +244,7 @@ impl Run<'_> {
             return Outcome::failed(12, "no statement with the given id");
         };
         if !call.bound {
-            let checked = self.check_parameters(prepared, None, &call.params);
+            let checked = self.check_parameters(prepared, &call.params);
             if let Err(outcome) = checked.and_then(|()| self.bind(prepared, &mut call.params, true))
             {
                 prepared.stmt.clear_bindings();
@@ -343,10 +349,12 @@ impl Run<'_> {
         self.in_transaction = is_open && !prepared.stmt.actions().controls_transaction;
         self.notice_after(db, INLINE_STEPS);
         self.grant(db, prepared.writes() && self.rights.has_write_lock);
-        if Drops::concern(prepared, db) && !self.rights.follows_c_dqlite {
+        if Drops::concern(prepared, db) {
             self.drops.get_or_insert_default();
         }
         match &mut self.drops {
+            // The C library needs only the savepoints of its transactions.
+            Some(_) if prepared.is_drop && self.rights.follows_c_dqlite => Ok(()),
             Some(drops) => drops.before(db, prepared).map_err(Outcome::sqlite),
             None => Ok(()),
         }

@@ -257,8 +257,13 @@ impl CommitBatch {
     }
 
     fn into_entry(mut self, name: &[u8], as_deltas: bool) -> (Payload, BatchEffect) {
-        self.effect.trailer = self.receipts.finish().into();
-        let trailer = Some(self.effect.trailer.clone()).filter(|it| !it.is_empty());
+        let has_receipts = self.receipts.last().is_some();
+        let trailer = Bytes::from(self.receipts.finish());
+        // A leader has no use for its own hashes, and sharing the bytes would allocate.
+        if has_receipts {
+            self.effect.trailer = trailer.clone();
+        }
+        let trailer = Some(trailer).filter(|it| !it.is_empty());
         let versions = (&self.base, &self.effect.version);
         if as_deltas
             && self.head.is_none()

@@ -112,7 +112,7 @@ impl Replica {
         }
         leader.serving = true;
         leader.serving_since = self.now;
-        let unanswered = self.databases.unanswered.take_previous(self.now);
+        let unanswered = self.databases.unanswered.take_previous();
         // Before a transfer, the former leader has answered everything.
         if self.leadership.transfer.offered_term != self.raft.driver.term() {
             leader.unanswered = unanswered;

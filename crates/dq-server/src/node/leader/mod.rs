@@ -42,6 +42,8 @@ pub(crate) struct Leader {
     pub(crate) serving_since: u64,
     /// The hashes of the former leader's writes that go-dqlite may send again.
     pub(crate) unanswered: Vec<u64>,
+    /// The hashes of go-dqlite's requests that have gone on after their last commit, by connection.
+    pub(crate) scripts: BTreeMap<u64, u64>,
     /// The responses for the entries up to this index were sent in earlier turns.
     pub(crate) answered: u64,
     /// The databases that sessions may write, by name.

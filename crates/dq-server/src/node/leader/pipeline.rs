@@ -159,7 +159,10 @@ impl Replica {
         self.databases.unanswered.see_term(entry.term);
         match entry.kind {
             EntryKind::Command => {}
-            EntryKind::Barrier => return self.record_eviction(entry),
+            EntryKind::Barrier => {
+                (self.databases.unanswered).record_barrier(&entry.payload.to_bytes());
+                return self.record_eviction(entry);
+            }
             EntryKind::Change => {
                 let bytes = entry.payload.to_bytes();
                 match dq_wire::Configuration::decode(&bytes) {

@@ -41,6 +41,11 @@ impl Leadership {
             if let Some(hash) = conn.go.as_ref().and_then(|go| go.hash)
                 && let Some(head) = leader.heads.get_mut(name)
             {
+                if goes_on {
+                    leader.scripts.insert(conn.id, hash);
+                } else {
+                    leader.scripts.remove(&conn.id);
+                }
                 head.add_hash(
                     leader.answered,
                     WriteHash {

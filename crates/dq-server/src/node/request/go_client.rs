@@ -8,7 +8,7 @@ use dq_wire::header::request_type::{EXEC, EXEC_SQL, PREPARE, QUERY, QUERY_SQL};
 use dq_wire::response::Response;
 use dq_wire::sql::Outline;
 
-use crate::exec::{Source, Work};
+use crate::exec::{Handle, Source, Work};
 use crate::node::Replica;
 use crate::node::sessions::connection::{Conn, Session};
 use crate::sql::until_nul;
@@ -62,7 +62,11 @@ impl Conn {
             }
             None => &[],
         };
-        Outline::of(&String::from_utf8_lossy(sql))
+        let handle = self.session.as_ref().and_then(|it| it.handle.as_deref());
+        Outline::within(
+            &String::from_utf8_lossy(sql),
+            handle.map_or(&[], Handle::savepoints),
+        )
     }
 }
 

@@ -6,7 +6,10 @@
 
 use std::collections::BTreeMap;
 
+use bytes::Bytes;
+use dq_raft::EntryKind;
 use dq_wire::DecodeError;
+use dq_wire::command::{encode_script_end, ended_script};
 use dq_wire::receipts::{WriteHash, WriteHashes};
 
 use crate::node::Replica;
@@ -17,12 +20,6 @@ const ANSWERED_MS: u64 = 1_000;
 /// For how long a new leader expects the repeated writes.
 const EXPECTED_MS: u64 = 30_000;
 
-/// For how long a script is taken to be running after its last commit. Nothing tells the followers when it ends without another.
-const SCRIPT_MS: u64 = 600_000;
-
-/// For how many connections such a script is remembered.
-const SCRIPTS_MAX: usize = 1_024;
-
 /// The writes in other leaders' entries that may not have been answered.
 #[derive(Debug, Default)]
 pub(crate) struct Unanswered {
@@ -30,10 +27,8 @@ pub(crate) struct Unanswered {
     term: u64,
     /// The writes of that term by their connection, which sends the next one only after a response.
     current: BTreeMap<u64, Write>,
-    /// The same for requests that have gone on after their commit.
-    scripts: BTreeMap<u64, Write>,
-    /// Both of those for the term before it.
-    previous: [BTreeMap<u64, Write>; 2],
+    /// Those of the term before it.
+    previous: BTreeMap<u64, Write>,
     /// Writes that were in the log at the start count only after this index.
     pub(crate) ignored_until: u64,
 }
@@ -43,13 +38,15 @@ struct Write {
     hash: u64,
     index: u64,
     applied_at: u64,
+    /// Its request has more statements, and is unanswered until an entry says otherwise.
+    goes_on: bool,
 }
 
 impl Unanswered {
     /// Records the term of an entry that is being applied.
     pub(crate) fn see_term(&mut self, term: u64) {
         if std::mem::replace(&mut self.term, term) != term {
-            self.previous = [&mut self.current, &mut self.scripts].map(std::mem::take);
+            self.previous = std::mem::take(&mut self.current);
         }
     }
 
@@ -63,7 +60,7 @@ impl Unanswered {
             return;
         }
         self.current
-            .retain(|_, write| write.index > hashes.answered);
+            .retain(|_, write| write.goes_on || write.index > hashes.answered);
         for WriteHash {
             connection,
             hash,
@@ -74,17 +71,16 @@ impl Unanswered {
                 hash,
                 index,
                 applied_at: now,
+                goes_on,
             };
-            let (to, other) = if goes_on {
-                (&mut self.scripts, &mut self.current)
-            } else {
-                (&mut self.current, &mut self.scripts)
-            };
-            to.insert(connection, write);
-            other.remove(&connection);
-            if self.scripts.len() > SCRIPTS_MAX {
-                self.scripts.pop_first();
-            }
+            self.current.insert(connection, write);
+        }
+    }
+
+    /// Records the end of a script in the payload of a barrier, if it has one.
+    pub(crate) fn record_barrier(&mut self, payload: &[u8]) {
+        if let Some(connection) = ended_script(payload) {
+            self.current.remove(&connection);
         }
     }
 
@@ -93,16 +89,14 @@ impl Unanswered {
         if !self.current.is_empty()
             && let Some(at) = at()
         {
-            (self.current).retain(|_, write| write.applied_at + ANSWERED_MS > at);
+            (self.current).retain(|_, write| write.goes_on || write.applied_at + ANSWERED_MS > at);
         }
     }
 
     /// Returns the hashes for a leader that has just applied its first entry.
-    pub(crate) fn take_previous(&mut self, now: u64) -> Vec<u64> {
-        let [writes, mut scripts] = std::mem::take(&mut self.previous);
-        scripts.retain(|_, write| write.applied_at + SCRIPT_MS > now);
-        let all = writes.into_values().chain(scripts.into_values());
-        all.map(|write| write.hash).collect()
+    pub(crate) fn take_previous(&mut self) -> Vec<u64> {
+        let writes = std::mem::take(&mut self.previous);
+        writes.into_values().map(|write| write.hash).collect()
     }
 }
 
@@ -110,6 +104,28 @@ impl Replica {
     /// Records that the responses to the writes in the log were all sent, or that their clients have gone.
     pub(crate) fn expect_no_repeats_from_log(&mut self) {
         self.databases.unanswered.ignored_until = self.raft.log_end_at_start.1;
+    }
+
+    /// Tells the followers of the scripts that have ended without a last commit. Otherwise a later leader would refuse them.
+    pub(crate) fn report_ended_scripts(&mut self) {
+        let leader = self.leadership.leader.as_mut();
+        let Some(leader) = leader.filter(|it| !it.scripts.is_empty()) else {
+            return;
+        };
+        let mut barriers = Vec::new();
+        leader.scripts.retain(|id, hash| {
+            let busy = self.sessions.get(*id).filter(|conn| conn.request.is_some());
+            let is_running = busy.and_then(|conn| conn.go.as_ref()?.hash) == Some(*hash);
+            if !is_running {
+                let payload = Bytes::copy_from_slice(&encode_script_end(*id));
+                barriers.push((EntryKind::Barrier, payload.into()));
+            }
+            is_running
+        });
+        // It fails only if the node stops leading.
+        if !barriers.is_empty() && self.raft.driver.propose(self.now, barriers).is_ok() {
+            self.drive();
+        }
     }
 
     /// Returns whether a request may be a write that the former leader has stored. Each of those matches only one request.
@@ -154,7 +170,7 @@ mod tests {
 
     fn elect(mut unanswered: Unanswered) -> Vec<u64> {
         unanswered.see_term(unanswered.term + 1);
-        unanswered.take_previous(SCRIPT_MS)
+        unanswered.take_previous()
     }
 
     fn under_load() -> Unanswered {
@@ -178,11 +194,12 @@ mod tests {
     }
 
     #[test]
-    fn script_is_expected_until_its_next_commit_or_for_long() {
+    fn script_is_expected_until_its_last_commit_or_its_end() {
         let mut unanswered = Unanswered::default();
         apply(&mut unanswered, 0, 1, 0, &[(1, SCRIPT)]);
         apply(&mut unanswered, 1, 2, 1, &[(2, SCRIPT), (3, SCRIPT)]);
         apply(&mut unanswered, 2, 3, 2, &[(3, 30)]);
+        unanswered.record_barrier(&encode_script_end(1));
         unanswered.leader_heard(|| Some(2 * ANSWERED_MS));
         assert_eq!(elect(unanswered), [SCRIPT]);
     }
