@@ -106,6 +106,21 @@ fn kept_rows_hide_no_violation_of_a_deferred_key() {
     }
 }
 
+/// The refill takes SQLite's count below zero.
+#[test]
+fn refilled_tree_hides_no_later_violation() {
+    for (key, pragma) in [("DEFERRABLE INITIALLY DEFERRED", "0"), ("", "1")] {
+        let tree = format!("CREATE TABLE t (id INTEGER PRIMARY KEY, up REFERENCES t {key})");
+        let script = format!(
+            "{tree}; CREATE TABLE q (id INTEGER PRIMARY KEY); CREATE TABLE leaf (t REFERENCES t {key}); CREATE TABLE d (q REFERENCES q {key}); \
+             INSERT INTO t VALUES (1, 2), (2, NULL); INSERT INTO leaf VALUES (2), (2); \
+             BEGIN; DROP TABLE t; {tree}; PRAGMA defer_foreign_keys = {pragma}; INSERT INTO t VALUES (1, 2), (2, NULL); \
+             INSERT INTO d VALUES (8), (9); !COMMIT; ROLLBACK"
+        );
+        check(&script, CONSTRAINT_FOREIGNKEY, ALL);
+    }
+}
+
 #[test]
 fn parent_can_be_dropped_before_its_children() {
     let setup = "CREATE TABLE x (id INTEGER PRIMARY KEY); CREATE TABLE y (id INTEGER PRIMARY KEY, x REFERENCES x ON DELETE CASCADE); \

@@ -11,7 +11,7 @@
 //!
 //! SQLite does not check foreign keys, but counts violations as rows come and go. The orphans of such a drop are missing from that
 //! count, so it goes wrong where they meet their parents again. So later drops run with foreign keys off too, and the
-//! commit does not rely on the count. Any other drop runs as in SQLite.
+//! commit checks each key that the count may have missed. Any other drop runs as in SQLite.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,7 +21,7 @@ use dq_wire::sql::{Effect, Transaction};
 
 use crate::exec::handle::Prepared;
 
-/// The number of orphans that a foreign key between two other tables may have.
+/// The number of orphans that a foreign key may have if the commit need not check it.
 const UNAFFECTED: i64 = i64::MAX;
 
 /// What the open transaction has dropped.
@@ -30,8 +30,6 @@ pub(in crate::exec) struct Drops {
     done: Vec<Dropped>,
     /// The drop that is running, with foreign keys off.
     running: Option<Dropped>,
-    /// A deferred key has been violated since the first drop or at that time, so the commit tolerates no orphan in any table.
-    had_violations: bool,
     /// The open savepoints, if the first of them has begun the transaction. Releasing that one commits.
     pub(in crate::exec) savepoints: Vec<String>,
     /// What they become if the running statement succeeds.
@@ -57,6 +55,8 @@ struct ForeignKey {
     parent: Vec<u8>,
     columns: Vec<Vec<u8>>,
     cascades: bool,
+    /// Its table may have a deferred key.
+    may_be_deferred: bool,
 }
 
 impl Drops {
@@ -71,7 +71,6 @@ impl Drops {
         if db.is_aborted() || prepared.has_columns && !prepared.writes() {
             return Ok(());
         }
-        self.had_violations |= !self.done.is_empty() && db.has_deferred_violations();
         let (actions, sql) = (prepared.stmt.actions(), prepared.stmt.sql());
         if prepared.is_drop {
             self.begin_drop(db, sql)
@@ -155,12 +154,18 @@ impl Drops {
                 }
             }
         }
+        let is_first = self.done.iter().all(|it| it.table.schema != table.schema);
+        let defers_all = defers_all(db)?;
         let mut orphans = BTreeMap::new();
         for key in keys {
-            let count = if key.parent == table.name || key.child == table.name {
+            let is_own = key.parent == table.name || key.child == table.name;
+            let count = if is_own || is_first && (key.may_be_deferred || defers_all) {
                 match key.orphans(db, &table.schema) {
                     // The parent has no unique key, which the migration may be about to add.
-                    Err(Error { code: ERROR, .. }) => 0,
+                    Err(Error { code: ERROR, .. }) if is_own => 0,
+                    Err(Error { code: ERROR, .. }) => UNAFFECTED,
+                    // They may be the transaction's own.
+                    Ok(_) if db.has_deferred_violations() => 0,
                     count => count?,
                 }
             } else {
@@ -174,7 +179,6 @@ impl Drops {
             spared,
             table,
         };
-        self.had_violations |= db.has_deferred_violations();
         db.set_foreign_keys(false)?;
         self.running = Some(dropped);
         Ok(())
@@ -210,12 +214,18 @@ impl Drops {
     fn check_commit(&self, db: &mut Db) -> Result<(), Error> {
         let schemas: BTreeSet<_> = self.done.iter().map(|it| &it.table.schema).collect();
         for schema in schemas {
+            // If that was set after the drop, nobody has counted the earlier orphans.
+            let defers_all = defers_all(db)?;
             for key in foreign_keys(db, schema, b"")? {
                 let names = (key.child.clone(), key.parent.clone());
                 let drops = self.done.iter().filter(|it| it.table.schema == *schema);
                 let limits = drops.map(|it| (it.orphans.get(&names).map_or(0, |count| *count), it));
                 if let Some((limit, dropped)) = limits.min_by_key(|it| it.0)
-                    && let limit = if self.had_violations { 0 } else { limit }
+                    && let limit = if limit == UNAFFECTED && defers_all {
+                        0
+                    } else {
+                        limit
+                    }
                     && limit != UNAFFECTED
                     && key.orphans(db, schema)? > limit
                 {
@@ -269,7 +279,7 @@ impl ForeignKey {
 fn foreign_keys(db: &mut Db, schema: &[u8], name: &[u8]) -> Result<Vec<ForeignKey>, Error> {
     // The search spares most tables a PRAGMA of their own.
     let sql = [
-        b"SELECT t.name, k.[table], k.[from], k.seq, k.on_delete FROM ",
+        b"SELECT t.name, k.[table], k.[from], k.seq, k.on_delete, instr(lower(t.sql), 'deferred') FROM ",
         &quoted(schema)[..],
         b".sqlite_master t, pragma_foreign_key_list(t.name, ?) k WHERE t.type = 'table' AND instr(lower(t.sql), ?) AND instr(lower(t.sql), 'references')",
     ];
@@ -291,6 +301,7 @@ fn foreign_keys(db: &mut Db, schema: &[u8], name: &[u8]) -> Result<Vec<ForeignKe
                 parent: text(1),
                 columns: vec![text(2)],
                 cascades: text(4) == b"cascade",
+                may_be_deferred: stmt.column(5) != ColumnRef::Integer(0),
             }),
         }
     }
@@ -305,6 +316,10 @@ fn has_rows(db: &mut Db, table: &TableName, columns: &[Vec<u8>]) -> Result<bool,
         sql.extend([b" AND ", &quoted(column)[..], b" NOT NULL"].concat());
     }
     Ok(number(db, &sql, &[])? == 1)
+}
+
+fn defers_all(db: &mut Db) -> Result<bool, Error> {
+    Ok(number(db, b"PRAGMA defer_foreign_keys", &[])? == 1)
 }
 
 fn schema_version(db: &mut Db, schema: &[u8]) -> Result<i64, Error> {
