@@ -168,7 +168,9 @@ impl State {
             None if script.only_begins && !self.is_open() => self.stage = Stage::Begun,
             None => self.enter(script.after.clone()),
             Some(_) if script.controls_transaction && (self.is_open() || !script.is_single) => {
-                if self.driver == Driver::Go && script.after == Transaction::None {
+                let was_to_commit = script.after == Transaction::None
+                    && !(script.is_single && script.first == Effect::RollsBack);
+                if self.driver == Driver::Go && was_to_commit {
                     self.abort(Stage::CommitFailed);
                     return true;
                 }
