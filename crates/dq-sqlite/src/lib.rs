@@ -28,9 +28,8 @@
 //! [`OUTCOME_UNKNOWN`], and `PRAGMA dq_error` gives the reason. The connection remains usable.
 //! `docs/DRIVERS.md` in the repository is the guide to porting a service.
 //!
-//! **Run a statement with `RETURNING` in a transaction, or read all its rows.** Otherwise SQLite returns the row before it
-//! commits, and sqlx's `fetch_one` and rusqlite's `query_row` ignore a commit that fails. [`Options::strict_returning`]
-//! refuses such statements. Every failed commit is also logged as an error, through the `log` crate.
+//! A statement with `RETURNING` has to run in a transaction: see [`Options::strict_returning`]. Every failed commit is also
+//! logged as an error, through the `log` crate.
 
 mod ahead;
 mod import;

@@ -17,7 +17,7 @@ use crate::{Error, Reads, api_routines};
 /// # let node = dq_server::Node::builder(dir.path()).address(address).start()?;
 /// use dq_sqlite::{Options, Reads};
 ///
-/// Options::new().strict_returning(true).group_commit(true).immediate(true).reads(Reads::Local).register(&node)?;
+/// Options::new().group_commit(true).immediate(true).reads(Reads::Local).register(&node)?;
 /// let writer = rusqlite::Connection::open("file:notes?vfs=dq")?;
 /// let current = rusqlite::Connection::open("file:notes?vfs=dq&mode=ro&dq_reads=linearizable")?;
 /// # Ok(())
@@ -39,14 +39,14 @@ impl Default for Options {
             reads: Reads::default(),
             is_immediate: false,
             has_group_commit: false,
-            is_returning_strict: false,
+            is_returning_strict: true,
             timeout: Duration::from_secs(30),
         }
     }
 }
 
 impl Options {
-    /// Returns the defaults: linearizable reads, deferred transactions, no group commit, and a timeout of 30 s.
+    /// Returns the defaults: linearizable reads, deferred transactions, no group commit, strict `RETURNING`, and a timeout of 30 s.
     pub fn new() -> Options {
         Options::default()
     }
@@ -85,7 +85,7 @@ impl Options {
     }
 
     /// Refuses a statement with `RETURNING` outside a transaction, with code 3 (`SQLITE_PERM`), and logs what to write
-    /// instead. Without this option, each such statement is logged once, as a warning.
+    /// instead. This is on by default. If it is off, each such statement is logged once, as a warning.
     ///
     /// SQLite returns its rows before it commits. sqlx's `fetch_one`, rusqlite's `query_row` and Diesel's `get_result`
     /// then ignore a commit that fails, so after a fault they report a row that was never stored. Fetching all rows is

@@ -31,7 +31,6 @@ const REBUILD: &str = "CREATE TABLE new_author (id INTEGER PRIMARY KEY, name TEX
 /// the table so many times.
 fn check(rebuilds: usize, migrate: impl Fn(&str) + Sync) {
     let tuned = Options::new()
-        .strict_returning(true)
         .group_commit(true)
         .immediate(true)
         .reads(Reads::Local);

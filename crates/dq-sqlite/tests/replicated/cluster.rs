@@ -35,8 +35,10 @@ impl Cluster {
         });
         let cluster = cluster.unwrap();
         let nodes = Vec::from_iter((0..size as usize).map(|index| cluster.node(index).unwrap()));
+        // Its connections are compared with a file, which refuses no statement.
+        let options = dq_sqlite::Options::new().strict_returning(false);
         for node in &nodes {
-            dq_sqlite::register_as(node, &vfs(node)).unwrap();
+            options.register_as(node, &vfs(node)).unwrap();
         }
         Cluster {
             nodes,

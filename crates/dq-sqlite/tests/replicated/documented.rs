@@ -1,7 +1,7 @@
 {
 let node = dq_server::Node::builder(dir).address(address).peers(peers).start()?;
 node.wait_ready(Duration::from_secs(600))?;
-let options = dq_sqlite::Options::new().strict_returning(true);
+let options = dq_sqlite::Options::new();
 options.register(&node)?;
 options.immediate(true).register_as(&node, "dq-immediate")?; // to migrate while other instances write
 

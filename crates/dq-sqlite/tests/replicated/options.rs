@@ -158,7 +158,7 @@ fn returning_outside_a_transaction_gets_one_warning_without_its_literals() {
 #[test]
 fn strict_returning_refuses_before_the_lock() {
     let cluster = Cluster::start(1, |node| node);
-    let options = Options::new().strict_returning(true).timeout(Duration::MAX);
+    let options = Options::new().timeout(Duration::MAX);
     options.register_as(cluster.node(0), "refusing").unwrap();
     let db = Connection::open("file:d?vfs=refusing").unwrap();
     run(&db, "CREATE TABLE s AS SELECT 1 AS n");
