@@ -361,7 +361,7 @@ impl Database {
 
     /// Prepares for the driver's `ROLLBACK`, if SQLite may answer this error by ending an explicit transaction.
     pub(crate) fn failed(&mut self, error: &Error, connection: &impl Connection) {
-        if self.source.keeps_failed_commit_open() || codes::is_busy(error.code) {
+        if codes::is_busy(error.code) {
             return;
         }
         // During COMMIT, the connection is already back in autocommit mode.

@@ -86,8 +86,7 @@ pub trait Source: Send {
     ) -> Result<VersionId, Error>;
 
     /// Whether a `COMMIT` that was not done leaves its transaction open, and reports `SQLITE_BUSY`.
-    /// Some drivers never notice that SQLite has rolled back. If not, the VFS lets their `ROLLBACK` succeed instead, for
-    /// which it takes over the connection's trace callback.
+    /// Some drivers never notice that SQLite has rolled back.
     fn keeps_failed_commit_open(&self) -> bool {
         true
     }

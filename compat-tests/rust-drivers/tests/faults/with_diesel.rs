@@ -31,7 +31,7 @@ impl CustomizeConnection<SqliteConnection, r2d2::Error> for BusyTimeout {
 }
 
 impl Driver for Diesel {
-    fn connect(path: &str, size: u32, _: bool) -> Self {
+    fn connect(path: &str, size: u32) -> Self {
         let pool = Pool::builder()
             .max_size(size)
             .connection_timeout(TIMEOUT)

@@ -30,12 +30,9 @@ mod entry {
 struct SeaOrm<C = DatabaseConnection>(C);
 
 impl Driver for SeaOrm {
-    fn connect(path: &str, size: u32, is_guarded: bool) -> Self {
+    fn connect(path: &str, size: u32) -> Self {
         let mut options = ConnectOptions::new(format!("sqlite:{path}"));
         options.max_connections(size).acquire_timeout(TIMEOUT);
-        if is_guarded {
-            options.map_sqlx_sqlite_pool_opts(with_sqlx::guard);
-        }
         SeaOrm(block_on(Database::connect(options)).unwrap())
     }
 

@@ -10,19 +10,12 @@ crate::suite::tests!(Sqlx);
 
 struct Sqlx(SqlitePool);
 
-/// Closes a pooled connection that sqlx believes to be in a transaction.
-pub(crate) fn guard(pool: SqlitePoolOptions) -> SqlitePoolOptions {
-    use sqlx::Connection;
-    pool.before_acquire(|db, _| Box::pin(async move { Ok(!db.is_in_transaction()) }))
-}
-
 impl Driver for Sqlx {
-    fn connect(path: &str, size: u32, is_guarded: bool) -> Self {
+    fn connect(path: &str, size: u32) -> Self {
         let _runtime = RUNTIME.enter();
         let pool = SqlitePoolOptions::new()
             .max_connections(size)
             .acquire_timeout(TIMEOUT);
-        let pool = if is_guarded { guard(pool) } else { pool };
         Sqlx(pool.connect_lazy(&format!("sqlite:{path}")).unwrap())
     }
 

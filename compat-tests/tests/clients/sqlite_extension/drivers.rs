@@ -55,8 +55,13 @@ fn check_recovery(bed: &mut Testbed, command: &mut Command) {
     testutil::lead_again(&mut bed.servers[0]);
     succeed(program, &recover);
 
-    // After an I/O error SQLite has rolled back by itself. This is the manual's way to recover.
-    succeed(program, &["begin()", "ROLLBACK", "BEGIN"]);
+    // After an I/O error, SQLite rolls back by itself. This commit may still take effect.
+    succeed(program, &["begin()", "UPDATE t SET n = n + 1"]);
+    bed.servers[0].pause().expect("it runs");
+    let error = program.sql("commit()");
+    // JDBC does not know the extended code.
+    assert!(["error 10", "error 255"].contains(&&*error), "{error}");
+    bed.servers[0].resume().expect("it runs");
     succeed(program, &recover);
     assert_eq!(
         bed.pool().rows::<String>("SELECT text FROM log"),

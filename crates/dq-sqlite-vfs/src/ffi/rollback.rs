@@ -1,7 +1,11 @@
 //! Lets a driver's `ROLLBACK` succeed after SQLite has rolled back by itself.
 //!
-//! That statement would fail, and sqlx before 0.9.1 would then believe for good that it is inside a transaction. Its later
-//! commits would only release savepoints. So a trace callback begins an empty transaction for the `ROLLBACK` to end.
+//! That statement would fail. sqlx before 0.9.1 would then believe for good that it is inside a transaction, so its later
+//! commits would only release savepoints. JDBC would not send its next `BEGIN`, so its later statements would commit on their
+//! own. So a trace callback begins an empty transaction for the `ROLLBACK` to end.
+//!
+//! `ROLLBACK TO` gets its savepoint in the same way. The driver then goes on with the outer transaction, whose first half is
+//! gone. So what it has is a *stand-in*, which is rolled back just before any statement that could commit it.
 //!
 //! SQLite has one such callback for each connection, and no way to read it, so the application loses its own. The
 //! authorizer would work too, but the application's may guard something.
@@ -10,8 +14,9 @@
 //! is installed meanwhile is therefore called for the application's events.
 
 use super::abi::{self, Api, Db, Statement, Text};
+use crate::codes;
 use dq_wire::sql::Effect;
-use std::ffi::{CStr, c_int, c_uint, c_void};
+use std::ffi::{CStr, CString, c_int, c_uint, c_void};
 use std::ptr;
 
 /// Watches the connection's statements until the next `ROLLBACK` or `BEGIN`.
@@ -35,7 +40,7 @@ pub(super) unsafe fn expect(api: &'static Api, db: Db) {
 
 unsafe extern "C" fn before_statement(
     event: c_uint,
-    api: *const c_void,
+    context: *const c_void,
     statement: Statement,
     sql: Text,
 ) -> c_int {
@@ -46,22 +51,37 @@ unsafe extern "C" fn before_statement(
     // SAFETY: SQLite passes the context from `expect`, and a statement that is starting with its text. It has not looked
     // at the transaction yet, and its mutex is recursive.
     unsafe {
-        let api = &*api.cast::<Api>();
-        // `ROLLBACK TO` must keep failing, or the outer transaction would go on without its first half.
+        let api = &*context.cast::<Api>();
+        let (db, Some(set_trace)) = ((api.db_handle)(statement), api.trace_v2) else {
+            return 0;
+        };
         let effect = Effect::of(&CStr::from_ptr(sql).to_string_lossy());
-        if let (Effect::RollsBack | Effect::Begins, Some(set_trace)) = (&effect, api.trace_v2) {
-            let db = (api.db_handle)(statement);
-            set_trace(db, 0, None, ptr::null());
-            if effect == Effect::RollsBack && (api.get_autocommit)(db) != 0 {
-                // If this fails, so does the ROLLBACK.
-                (api.exec)(
-                    db,
-                    c"BEGIN".as_ptr(),
-                    None,
-                    ptr::null_mut(),
-                    ptr::null_mut(),
-                );
+        if matches!(effect, Effect::None | Effect::Savepoint(_)) {
+            return 0;
+        }
+        set_trace(db, 0, None, ptr::null());
+        let run = |sql: &str| {
+            let exec =
+                |sql: CString| (api.exec)(db, sql.as_ptr(), None, ptr::null_mut(), ptr::null_mut());
+            CString::new(sql).map(exec) == Ok(codes::OK)
+        };
+        let has_ended = (api.get_autocommit)(db) != 0;
+        // Only SQLite knows whether that savepoint is still there, after whatever has failed since.
+        let is_stand_in = || !has_ended && run("ROLLBACK TO dq_stand_in");
+        // If a BEGIN or a SAVEPOINT fails, so does the driver's statement.
+        match &effect {
+            Effect::RollsBack if has_ended => run("BEGIN"),
+            Effect::RollsBackTo(name) if has_ended || is_stand_in() => {
+                let name = name.replace('"', "\"\"");
+                run(&format!("SAVEPOINT dq_stand_in; SAVEPOINT \"{name}\""))
             }
+            Effect::Begins | Effect::Commits | Effect::Release(_) if is_stand_in() => {
+                run("ROLLBACK")
+            }
+            _ => true,
+        };
+        if !matches!(effect, Effect::RollsBack | Effect::Begins) {
+            set_trace(db, abi::TRACE_STMT, Some(before_statement), context);
         }
     }
     0

@@ -114,3 +114,58 @@ fn commit_is_not_called_undone_after_another_database_has_committed() {
     let sums = [first, second].map(|it| it.inspect(|stored| rows(stored, SUM)));
     assert_eq!(sums, ["50", "0"]);
 }
+
+/// Fails a transaction in such a way that SQLite rolls it back by itself.
+fn lose_transaction(cluster: &Cluster, db: &Connection) {
+    run(
+        db,
+        &format!("BEGIN; SAVEPOINT a; SAVEPOINT \"b\"\"\"; {INCREMENT}"),
+    );
+    cluster.state().fault = Some(Fault::Refused);
+    assert_eq!([(); 2].map(|()| code(db, "COMMIT")), [5, 10250]);
+    assert!(db.is_autocommit());
+}
+
+#[test]
+fn rollback_succeeds_after_sqlite_has_rolled_back() {
+    let (cluster, db) = table();
+    lose_transaction(&cluster, &db);
+    run(&db, "ROLLBACK");
+    assert_recovered(&cluster, &db);
+}
+
+#[test]
+fn rollback_to_succeeds_in_a_transaction_that_cannot_commit() {
+    for (end, expected) in [
+        ("COMMIT", 1),
+        ("RELEASE a", 1),
+        ("RELEASE dq_stand_in", 1),
+        ("BEGIN", 0),
+    ] {
+        for fails_again in [false, true] {
+            let (cluster, db) = table();
+            lose_transaction(&cluster, &db);
+            run(&db, "ROLLBACK TO [b\"]; ROLLBACK TO a");
+            if fails_again {
+                assert_ne!(code_while_down(&cluster, &db, SUM), 0);
+                run(&db, "ROLLBACK TO a");
+            }
+            run(&db, INCREMENT);
+            assert_eq!(code(&db, end), expected, "{end}");
+            assert_eq!(cluster.inspect(|stored| rows(stored, SUM)), "0", "{end}");
+            run(&db, "ROLLBACK");
+            assert_recovered(&cluster, &db);
+        }
+    }
+}
+
+#[test]
+fn later_savepoints_are_not_taken_for_the_lost_ones() {
+    let (cluster, db) = table();
+    lose_transaction(&cluster, &db);
+    run(
+        &db,
+        &format!("SAVEPOINT a; {INCREMENT}; SAVEPOINT b; {INCREMENT}; ROLLBACK TO b; RELEASE a"),
+    );
+    assert_eq!(cluster.inspect(|stored| rows(stored, SUM)), "50");
+}

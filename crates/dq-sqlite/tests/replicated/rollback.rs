@@ -142,7 +142,7 @@ fn rollback_succeeds_once_after_a_failed_commit() {
             for sql in ["ROLLBACK", "/* to */ rollback Transaction;"] {
                 let mut rollback = db.prepare(sql).unwrap();
                 fail();
-                assert_eq!(code(script(&db, "ROLLBACK TO s")), 1);
+                run(&db, "ROLLBACK TO s; INSERT INTO t VALUES (2)");
                 assert_eq!(code(script(&db, "COMMIT")), 1);
                 assert_eq!(number(&db, "SELECT count(*) FROM t"), 0);
                 assert_eq!(code(rollback.execute(())), 0, "{change}: {sql}");

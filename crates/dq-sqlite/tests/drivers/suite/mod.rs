@@ -30,9 +30,8 @@ pub(crate) type Body<'a> = &'a mut dyn FnMut(&mut dyn Session) -> Result;
 
 /// A connection pool, used in the way that the driver's documentation shows.
 pub(crate) trait Driver: Send + Sync {
-    /// `path` is a URI without its scheme. `is_guarded` asks for the check of pooled connections that the manual
-    /// recommends for nested transactions, if the driver needs one.
-    fn connect(path: &str, size: u32, is_guarded: bool) -> Self
+    /// `path` is a URI without its scheme.
+    fn connect(path: &str, size: u32) -> Self
     where
         Self: Sized;
 
@@ -95,8 +94,8 @@ macro_rules! tests {
         #[test]
         $(#[$attribute])*
         fn $scenario() {
-            $crate::suite::scenarios::$scenario(|path, size, is_guarded| {
-                Box::new(<$driver>::connect(path, size, is_guarded))
+            $crate::suite::scenarios::$scenario(|path, size| {
+                Box::new(<$driver>::connect(path, size))
             });
         }
     )*};

@@ -4,8 +4,8 @@
 //! |---|---|
 //! | `lost_lock` | A follower, and then the leader, is cut off while another instance commits. `COMMIT` fails with code 10250. |
 //! | `unknown_outcome` | The partition outlasts the timeout. `COMMIT` fails with code 10506, and statements fail inside a transaction. |
-//! | `full_disk` | A real file system fills up. Code 13 ends commits, earlier statements, and nested transactions, whose pool has the guide's guard. |
-//! | `strict_returning` | The option refuses `RETURNING` outside a transaction, and the connection stays usable. |
+//! | `full_disk` | A real file system fills up. Code 13 ends commits, earlier statements, and nested transactions. |
+//! | `strict_returning` | `RETURNING` outside a transaction is refused, and the connection stays usable. |
 //! | `partitions_under_load` | Nine callers on three instances keep writing while nodes are cut off in turn. |
 //!
 //! After each fault, the same pool goes on with commits and ordinary rollbacks, because that is when a confused driver loses
@@ -32,7 +32,7 @@ const REFUSED: i32 = 3;
 /// Every option that the manual recommends for a service.
 fn tuned() -> Options {
     let options = Options::new().group_commit(true).immediate(true);
-    options.reads(Reads::Local).strict_returning(true)
+    options.reads(Reads::Local)
 }
 
 fn each<T: Sync>(items: &[T], work: impl Fn(&T) + Sync) {
@@ -65,9 +65,9 @@ impl Fault<'_> {
         // same, and it runs again until it has met the intended error.
         retry(|| {
             let (node, other) = cluster.pick(self.is_on_leader);
-            let open = |&(request, _, options): &_| {
+            let open = |&(_, _, options): &_| {
                 let database = create_database(node);
-                let driver = connect(&register(node, &database, options), 1, request == Nested);
+                let driver = connect(&register(node, &database, options), 1);
                 let service = Service::new(database, driver);
                 retry(|| service.serve(Commit));
                 service
@@ -186,14 +186,14 @@ pub(crate) fn full_disk(connect: Connect) {
     fault.run(&disk.cluster, connect);
 }
 
-/// `RETURNING` outside a transaction is refused with the option, and only then.
+/// `RETURNING` outside a transaction is refused, unless the option is turned off.
 pub(crate) fn strict_returning(connect: Connect) {
     let cluster = Cluster::start(1);
     let node = &cluster.nodes[0];
     for is_strict in [false, true] {
         let database = create_database(node);
         let path = register(node, &database, tuned().strict_returning(is_strict));
-        let service = Service::new(database, connect(&path, 1, false));
+        let service = Service::new(database, connect(&path, 1));
         // The second time, the driver has the statement in its cache, and has run it in a transaction.
         for _ in 0..2 {
             if is_strict && service.driver.uses_returning() {
@@ -223,9 +223,9 @@ pub(crate) fn partitions_under_load(connect: Connect) {
     let cluster = Cluster::start(3);
     let database = create_database(&cluster.nodes[0]);
     // Without group commit, the writers of a process pass the lock on in another way.
-    let options = [tuned(), Options::new().strict_returning(true), tuned()];
+    let options = [tuned(), Options::new(), tuned()];
     let open = |(node, options)| {
-        let driver = connect(&register(node, &database, options), CALLERS, false);
+        let driver = connect(&register(node, &database, options), CALLERS);
         (
             node,
             Service::new(database.clone(), driver),

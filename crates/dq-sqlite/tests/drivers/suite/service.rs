@@ -11,7 +11,7 @@ use dq_sqlite::{OUTCOME_UNKNOWN, Options};
 use super::{Driver, Result, Session, retry};
 
 /// [`Driver::connect`].
-pub(crate) type Connect = fn(&str, u32, bool) -> Box<dyn Driver>;
+pub(crate) type Connect = fn(&str, u32) -> Box<dyn Driver>;
 
 /// The id of a row that exists from the start.
 const TAKEN: i64 = 0;

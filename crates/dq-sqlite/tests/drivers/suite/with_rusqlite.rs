@@ -11,7 +11,7 @@ super::tests!(Rusqlite);
 struct Rusqlite(Mutex<Vec<Connection>>);
 
 impl Driver for Rusqlite {
-    fn connect(path: &str, size: u32, _: bool) -> Self {
+    fn connect(path: &str, size: u32) -> Self {
         let open = |_| Connection::open(format!("file:{path}")).unwrap();
         Rusqlite(Mutex::new((0..size).map(open).collect()))
     }
