@@ -141,7 +141,8 @@ fn a_full_disk_refuses_writes_and_serves_reads() {
     let count = || pool.number("SELECT count(*) FROM t");
     assert_eq!(count(), written);
     let insert = exec("INSERT INTO t VALUES (1)");
-    assert_eq!(wire.refusal(&insert).0, 13);
+    // It names no VFS, so it gets the real code in the message.
+    assert_contains!(wire.refusal(&insert).1, "(code 13)");
 
     std::fs::remove_file(&ballast).expect("it can be removed");
     retry(TIMEOUT, || {
@@ -153,7 +154,7 @@ fn a_full_disk_refuses_writes_and_serves_reads() {
     });
     assert_eq!(count(), written + 1);
     // The rest of the transaction must not commit without the refused write.
-    assert_eq!(wire.refusal(&insert).0, 516);
+    assert_contains!(wire.refusal(&insert).1, "(code 516)");
 }
 
 #[test]
