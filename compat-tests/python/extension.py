@@ -34,6 +34,17 @@ def prompt() -> None:
             print("error", error.sqlite_errorcode, flush=True)
 
 
+def returning() -> None:
+    """Fetches the first of two inserted rows. Then it waits for the name of the cursor's method that ends the statement."""
+    cursor = connect().execute("INSERT INTO t (n) VALUES (2), (3) RETURNING n")
+    print(cursor.fetchone()[0], flush=True)
+    try:
+        getattr(cursor, input())()
+        print("ok", flush=True)
+    except sqlite3.Error as error:
+        print("error", error.sqlite_errorcode, flush=True)
+
+
 def migrations() -> None:
     db = sqlite3.connect(DATABASE)
     db.create_function("twice", 1, lambda n: 2 * n)

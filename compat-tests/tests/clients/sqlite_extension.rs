@@ -5,6 +5,7 @@ mod drivers;
 mod guest;
 mod outages;
 mod restarts;
+mod returning;
 mod spill;
 
 use std::collections::HashSet;

@@ -22,7 +22,7 @@ use crate::first_page::{self, SchemaCookie};
 use crate::source::convert;
 use crate::wal::{CommitFrame, Wal};
 use crate::wal_index::WalIndex;
-use crate::{Error, PAGE_SIZE, Pinned, Source, VersionId, codes};
+use crate::{Error, PAGE_SIZE, Pinned, Source, VersionId, codes, unseen};
 use std::time::{Duration, Instant};
 
 /// The page at 1 GiB, which SQLite never uses.
@@ -58,6 +58,11 @@ pub(crate) trait Connection {
         None
     }
     fn is_query_only(&self) -> bool {
+        false
+    }
+    /// Whether a write with `RETURNING` is committing because its driver resets it, which drops the error of that commit. This
+    /// removes the connection's trace callback, so it is only for a commit that fails.
+    fn drops_commit_error(&self) -> bool {
         false
     }
     /// Makes the next `ROLLBACK` succeed even if SQLite has rolled back by then.
@@ -332,7 +337,7 @@ impl Database {
                 number: last_frame,
                 page_count: self.index.page_count(),
             };
-            self.late_error = self.commit(frame).err().map(|error| {
+            self.late_error = self.commit(frame, &|| false).err().map(|error| {
                 Error::new(
                     error.code,
                     format!("{} (after the commit frame)", error.message),
@@ -397,6 +402,7 @@ impl Database {
             error = partly_committed(error);
         }
         self.source.commit_failed(&error);
+        unseen::exit_if_dropped(&error, connection);
         Err(error)
     }
 
@@ -426,10 +432,11 @@ impl Database {
         match self.write {
             Some(before @ (Write::Open | Write::AwaitingRollback)) => {
                 if let Some(frame) = self.wal.write(offset, data)?
-                    && let Err(error) = self.commit(frame)
+                    && let Err(error) = self.commit(frame, &|| connection.drops_commit_error())
                 {
                     let error = self.commit_error(error, before, connection);
                     self.source.commit_failed(&error);
+                    unseen::exit_if_dropped(&error, connection);
                     return Err(error);
                 }
             }
@@ -463,7 +470,7 @@ impl Database {
         error
     }
 
-    fn commit(&mut self, frame: CommitFrame) -> Result<(), Error> {
+    fn commit(&mut self, frame: CommitFrame, must_wait: &dyn Fn() -> bool) -> Result<(), Error> {
         static ZEROS: [u8; PAGE_SIZE] = [0; PAGE_SIZE];
         self.write = Some(Write::Failed);
         if let Some(reason) = &self.abort_reason {
@@ -499,9 +506,11 @@ impl Database {
                 pages.entry(number).or_insert(Content::Memory(&ZEROS));
             }
         }
-        let result = self
-            .source
-            .commit(*base, frame.page_count, &Vec::from_iter(pages));
+        let pages = unseen::Pages {
+            pages: Vec::from_iter(pages),
+            must_wait,
+        };
+        let result = self.source.commit(*base, frame.page_count, &pages);
         *holds_lock = false;
         // On SQLITE_BUSY, SQLite would leave the transaction open although its lock is gone.
         let version = result.map_err(|error| not_busy(error, crate::OUTCOME_UNKNOWN))?;

@@ -85,6 +85,7 @@ mod read_ahead;
 mod session;
 mod source;
 pub mod stubs;
+mod unseen;
 #[cfg(target_os = "linux")]
 pub mod usage;
 mod wal;

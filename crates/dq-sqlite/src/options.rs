@@ -85,11 +85,14 @@ impl Options {
     }
 
     /// Refuses a statement with `RETURNING` outside a transaction, with code 3 (`SQLITE_PERM`), and logs what to write
-    /// instead. This is on by default. If it is off, each such statement is logged once, as a warning.
+    /// instead. This is on by default.
     ///
     /// SQLite returns its rows before it commits. sqlx's `fetch_one`, rusqlite's `query_row` and Diesel's `get_result`
     /// then ignore a commit that fails, so after a fault they report a row that was never stored. Fetching all rows is
     /// safe, but is refused too, because dq cannot know in advance that the caller will.
+    ///
+    /// If this is off, a commit whose error the driver would ignore waits for its outcome without a time limit, unless it is part of
+    /// a [group](Options::group_commit). If it fails, dq ends the process with status 1, and says why on standard error.
     pub fn strict_returning(mut self, on: bool) -> Options {
         self.is_returning_strict = on;
         self

@@ -16,7 +16,6 @@ use dq_sqlite_vfs::{CommitPages, Error, PAGE_SIZE, Parameters, Pinned, Provider,
 use dq_vfs::Version;
 
 use self::databases::Database;
-use self::returning::Warnings;
 use crate::turns::{Change, TURN_PAGES, Writer};
 use crate::writers::{Finished, Grant, Writers};
 use crate::{NOT_DONE, Options, Reads, convert};
@@ -26,7 +25,6 @@ pub(crate) struct NodeProvider {
     readers: Readers,
     directory: Arc<Path>,
     options: Options,
-    warnings: Arc<Warnings>,
 }
 
 impl NodeProvider {
@@ -35,7 +33,6 @@ impl NodeProvider {
             readers: node.readers().clone(),
             directory: node.meter().directory().into(),
             options,
-            warnings: Arc::default(),
         }
     }
 }
@@ -57,7 +54,6 @@ impl Provider for NodeProvider {
             database,
             writers,
             options,
-            warnings: self.warnings.clone(),
             joins: false,
             local,
             leader: None,
@@ -95,7 +91,6 @@ struct NodeSource {
     writers: Arc<Writers>,
     id: Writer,
     options: Options,
-    warnings: Arc<Warnings>,
     /// Whether the next transaction may commit together with others.
     joins: bool,
     local: PageReader,
@@ -359,7 +354,6 @@ impl Source for NodeSource {
         if self.options.is_returning_strict {
             return Err(returning::refuse(sql));
         }
-        self.warnings.warn(sql);
         Ok(())
     }
 

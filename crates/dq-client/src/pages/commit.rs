@@ -1,5 +1,6 @@
 //! Sends a commit, on as many connections as it takes to learn its outcome.
 
+use std::thread;
 use std::time::{Duration, Instant};
 
 use dq_wire::codes::{LEADERSHIP_LOST, NOT_LEADER};
@@ -13,6 +14,7 @@ use super::{
     CommitPages, PATIENCE, PATIENCE_PER_PAGE, PageError, PageSession, is_rejection, is_transient,
     lost_connection, new_commit_id, within_transaction,
 };
+use crate::Obstacle;
 use crate::conn::Conn;
 use crate::error::{Error, ErrorKind};
 
@@ -158,7 +160,16 @@ impl PageSession {
             is_transient(error) && (error.kind() != ErrorKind::Timeout || Instant::now() < until)
         };
         if self.grant.is_some() && result.as_ref().is_err_and(can_resume) {
-            result = self.retry(attempt);
+            result = self.retry(&mut attempt);
+        }
+        let may_pass = |error: &Error| {
+            is_transient(error)
+                || error.kind() == ErrorKind::NoLeader
+                    && error.obstacle() != Some(Obstacle::CertificateRevoked)
+        };
+        while self.grant.is_some() && result.as_ref().is_err_and(may_pass) && pages.must_wait() {
+            thread::sleep(self.client.config().backoff_min);
+            result = self.retry(&mut attempt);
         }
         if let (Ok(version), Some(id), Some(grant)) = (&result, next, first_grant) {
             self.grant = Some(Grant {

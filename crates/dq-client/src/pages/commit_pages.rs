@@ -50,6 +50,11 @@ pub trait CommitPages {
     /// Returns the number and the content of the page at a position.
     fn page(&self, index: usize) -> (u32, Content<'_>);
 
+    /// Returns whether their commit has to wait for its outcome beyond the timeout, because nobody would see its error.
+    fn must_wait(&self) -> bool {
+        false
+    }
+
     /// Returns the pages at these positions. Those that have spilled are read into `buffer`.
     ///
     /// # Errors

@@ -5,6 +5,7 @@ mod connection;
 mod file;
 mod rollback;
 pub(crate) mod self_test;
+mod stepping;
 mod uri;
 mod vfs;
 
@@ -127,4 +128,10 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 fn catch<T>(code: c_int, callback: impl FnOnce() -> Result<T, Error>) -> Result<T, Error> {
     catch_unwind(AssertUnwindSafe(callback))
         .unwrap_or_else(|_| Err(Error::new(code, "internal error: dq's VFS panicked")))
+}
+
+/// Ends the process with status 1. No exit handler runs, since one could use a connection whose mutex this thread holds.
+pub(crate) fn exit_at_once() -> ! {
+    // SAFETY: it takes no pointer, and does not return.
+    unsafe { nix::libc::_exit(1) }
 }

@@ -3,13 +3,15 @@
 //! The VFS depends on the order of SQLite's calls, which is not a stable interface. An application may load
 //! it into a SQLite that is newer than any it was tested with, so it tries that copy first.
 
-use super::abi::{self, Api, Db, Text};
+use super::abi::{self, Api, Db, Statement, Text};
 use super::lock;
+use super::stepping::is_stepping;
 use super::vfs::{Base, Vfs};
 use crate::names::Names;
 use crate::source::convert;
 use crate::{CommitPages, Error, PAGE_SIZE, Pinned, Provider, Source, VersionId, codes};
-use std::ffi::{CStr, CString, c_int, c_void};
+use std::cell::Cell;
+use std::ffi::{CStr, CString, c_int, c_uint, c_void};
 use std::fmt;
 use std::ptr;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -36,6 +38,8 @@ const SUM: &CStr = c"SELECT sum(n) FROM t";
 enum SelfTestError {
     /// Opening a database failed with this code.
     Open(c_int),
+    /// A commit in a reset could not be told from one in a step.
+    Stepping,
     /// A script's last value, or its error code, was not the expected one.
     Mismatch {
         sql: &'static CStr,
@@ -48,6 +52,7 @@ impl fmt::Display for SelfTestError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             SelfTestError::Open(code) => write!(f, "opening a database failed with code {code}"),
+            SelfTestError::Stepping => write!(f, "it traces nested statements in another way"),
             SelfTestError::Mismatch {
                 sql,
                 actual,
@@ -99,7 +104,8 @@ fn check(vfs: &Vfs, memory: &Memory) -> Result<(), SelfTestError> {
     writer.expect(SUM, Ok("1344"))?;
     memory.state().fails = false;
     writer.expect(c"UPDATE t SET n = 1", Ok(""))?;
-    reader.expect(SUM, Ok("12"))
+    reader.expect(SUM, Ok("12"))?;
+    reader.check_stepping()
 }
 
 struct Session<'a> {
@@ -121,6 +127,40 @@ impl<'a> Session<'a> {
             codes::OK => Ok(session),
             code => Err(SelfTestError::Open(code)),
         }
+    }
+
+    /// Asks [`is_stepping`] from within a step, and outside.
+    fn check_stepping(&self) -> Result<(), SelfTestError> {
+        type Probe<'s> = (&'s Session<'s>, Cell<bool>);
+        unsafe extern "C" fn ask(_: c_uint, probe: *const c_void, _: Statement, _: Text) -> c_int {
+            // SAFETY: the context is the probe below, whose connection is open.
+            unsafe {
+                let (session, found) = &*probe.cast::<Probe<'_>>();
+                found.set(is_stepping(session.api, session.db));
+            }
+            0
+        }
+        let Some(set_trace) = self.api.trace_v2 else {
+            return Ok(());
+        };
+        let probe: Probe<'_> = (self, Cell::new(false));
+        // SAFETY: the connection is open, and `is_stepping` removes the callback before the probe ends.
+        let (ran, outside) = unsafe {
+            set_trace(
+                self.db,
+                abi::TRACE_STMT,
+                Some(ask),
+                (&raw const probe).cast(),
+            );
+            (
+                self.expect(c"SELECT 2", Ok("2")),
+                is_stepping(self.api, self.db),
+            )
+        };
+        ran?;
+        (probe.1.get() && !outside)
+            .then_some(())
+            .ok_or(SelfTestError::Stepping)
     }
 
     /// Runs a script, and compares its last value or its error code.

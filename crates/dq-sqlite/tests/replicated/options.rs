@@ -114,45 +114,19 @@ fn invalid_option_is_refused_by_name() {
 }
 
 #[test]
-fn commit_that_the_driver_ignores_is_logged() {
+fn failed_commit_of_returning_is_reported_and_logged() {
     let (next_fault, cluster) = behind_proxy(OldLeader::Both);
     let db = cluster.open(1, "returning");
     run(&db, "CREATE TABLE t (id INTEGER PRIMARY KEY)");
     let insert = "INSERT INTO t DEFAULT VALUES RETURNING id";
     let failures = logged(r#"a commit to the database "returning" has failed"#, || {
-        *next_fault.lock().unwrap() = Some(Fault::Refusal);
-        assert_eq!(number(&db, insert), 1);
         // These are the two remedies in the guide.
         for sql in [insert.to_owned(), format!("BEGIN; {insert}; COMMIT")] {
             *next_fault.lock().unwrap() = Some(Fault::Refusal);
             assert_eq!(code(script(&db, &sql)), dq_sqlite::NOT_DONE);
         }
     });
-    assert_eq!((failures, number(&db, "SELECT count(*) FROM t")), (3, 0));
-}
-
-#[test]
-fn returning_outside_a_transaction_gets_one_warning_without_its_literals() {
-    let cluster = Cluster::start(1, |node| node);
-    run(&cluster.open(0, "d"), "CREATE TABLE token (text)");
-    let warnings = logged("INSERT INTO token VALUES (?) RETURNING rowid", || {
-        for n in 1..=3 {
-            let (db, sql) = (
-                cluster.open(0, "d"),
-                format!("INSERT INTO token VALUES ('secret {n}') RETURNING rowid"),
-            );
-            assert_eq!(number(&db, &sql), n);
-            run(
-                &db,
-                "BEGIN; UPDATE token SET text = 1 RETURNING text; COMMIT",
-            );
-        }
-    });
-    assert_eq!(warnings, 1);
-    assert_eq!(
-        ["secret", "UPDATE token"].map(|text| logged(text, || ())),
-        [0, 0]
-    );
+    assert_eq!((failures, number(&db, "SELECT count(*) FROM t")), (2, 0));
 }
 
 #[test]
@@ -163,7 +137,7 @@ fn strict_returning_refuses_before_the_lock() {
     let db = Connection::open("file:d?vfs=refusing").unwrap();
     run(&db, "CREATE TABLE s AS SELECT 1 AS n");
     for sql in [
-        "INSERT INTO s VALUES (2) RETURNING n",
+        "INSERT INTO s VALUES ('secret') RETURNING n",
         "/* a comment makes it read first */ update s SET n = 2 returning *",
         "WITH c AS (SELECT 1) DELETE FROM s RETURNING n",
     ] {
@@ -172,6 +146,7 @@ fn strict_returning_refuses_before_the_lock() {
         assert_eq!(code(script(&db, sql)), 3, "{sql}");
         assert_eq!(logged("strict_returning refuses", || ()), refusals + 1);
         assert!(reason(&db).contains("between BEGIN and COMMIT"));
+        assert!(!reason(&db).contains("secret"));
         assert_eq!(cluster.requests("page_lock"), locks);
         assert_eq!(number(&db, "SELECT sum(n) FROM s"), 1);
         run(
