@@ -98,7 +98,6 @@ fn the_manual_has_no_program_without_a_test() {
             "go",
             "go",
             "go",
-            "go",
             "js",
             "python",
             "python",

@@ -15,11 +15,13 @@ use dq_blackbox::small_disk::SmallDisk;
 use dq_blackbox::testutil::{self, Sql, TIMEOUT, fails_with, single};
 use dq_blackbox::tls::{Authority, Flaw};
 use dq_blackbox::vitals::Vitals;
-use dq_blackbox::wire::{HANDSHAKE, Wire, connect_from, exec, open, prepare, query};
+use dq_blackbox::wire::{HANDSHAKE, Wire, connect_from, exec, open, prepare, query, query_with};
 use dq_blackbox::{assert_contains, or_return};
 use dq_client::{Config, Role};
+use dq_wire::ValueRef;
 use dq_wire::header::Header;
 use dq_wire::header::response_type::{DB, RESULT, ROWS, STMT};
+use dq_wire::sql::Numbering;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
 /// Returns a query whose request has a body of this many bytes.
@@ -57,8 +59,8 @@ fn limits_match_the_manual() {
         (compound(500), compound(501), 1, "too many terms"),
     ] {
         println!("{taken:.60}");
-        // Over the wire, where parameters without a value are NULL.
-        wire.query(&taken);
+        let values = vec![ValueRef::Null; Numbering::of(&taken).texts().len()];
+        wire.expect(&query_with(taken.as_bytes(), &values), ROWS);
         let error = fails_with(code, pool.query_one::<i64>(&refused, ()));
         assert_contains!(error, reason);
         assert_eq!(pool.number("SELECT 5"), 5);

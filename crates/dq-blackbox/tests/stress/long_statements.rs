@@ -125,6 +125,19 @@ fn timeout_has_another_code_in_a_python_transaction() {
     roll_back_after_timeouts(b"", 1);
 }
 
+/// Returns the code of a failure, which a client without a VFS name may find only in the message.
+pub(crate) fn real_code((code, message): (u64, String)) -> u64 {
+    let real = || {
+        message
+            .strip_suffix(')')?
+            .rsplit_once(" (code ")?
+            .1
+            .parse()
+            .ok()
+    };
+    real().filter(|_| code == 1).unwrap_or(code)
+}
+
 fn roll_back_after_timeouts(vfs: &[u8], code: u64) {
     let server = single(&["--statement-timeout", "300"]);
     let mut other = Wire::open(&server).expect("opens");
@@ -143,7 +156,7 @@ fn roll_back_after_timeouts(vfs: &[u8], code: u64) {
         if table == "tree" {
             // SQLite cannot continue a transaction that has written to an R-tree. The rest of it must not commit.
             assert_eq!(
-                wire.refusal(&exec("INSERT INTO tree VALUES (1, 2, 3)")).0,
+                real_code(wire.refusal(&exec("INSERT INTO tree VALUES (1, 2, 3)"))),
                 516
             );
         }
@@ -177,9 +190,9 @@ fn session_recovers_from_an_aborted_transaction() {
         assert_contains!(message, "statement timeout", "end it with ROLLBACK");
         // A pool's ping succeeds, and changes nothing.
         wire.query("SELECT 1");
-        assert_eq!(wire.refusal(&query("SELECT 1 FROM t")).0, 516);
+        assert_eq!(real_code(wire.refusal(&query("SELECT 1 FROM t"))), 516);
         for sql in ["ROLLBACK TO s", "RELEASE s", "INSERT INTO t VALUES (100)"] {
-            assert_eq!(wire.refusal(&exec(sql)).0, 516, "{sql}");
+            assert_eq!(real_code(wire.refusal(&exec(sql))), 516, "{sql}");
         }
         wire.exec(next);
     }
@@ -195,11 +208,10 @@ fn full_database_aborts_the_whole_transaction() {
     wire.exec("BEGIN IMMEDIATE; CREATE TABLE copy (a NOT NULL)");
     wire.query("PRAGMA max_page_count = 10");
     // The constraint gives this statement a journal, so SQLite would undo nothing else.
-    let (code, message) = wire.refusal(&exec("INSERT INTO copy SELECT randomblob(100000) FROM t"));
-    assert_eq!(code, 13, "{message}");
-    assert_contains!(message, "end it with ROLLBACK");
+    let (_, message) = wire.refusal(&exec("INSERT INTO copy SELECT randomblob(100000) FROM t"));
+    assert_contains!(message, "end it with ROLLBACK (code 13)");
     for sql in ["DROP TABLE t", "COMMIT"] {
-        assert_eq!(wire.refusal(&exec(sql)).0, 516, "{sql}");
+        assert_eq!(real_code(wire.refusal(&exec(sql))), 516, "{sql}");
     }
     let pool = testutil::pool([&server], "hostile.db");
     assert_eq!(pool.number("SELECT count(*) FROM t, sqlite_schema"), 2);

@@ -1,6 +1,7 @@
 //! Long-running readers while all their data is overwritten: the old page versions that MVCC keeps are bounded, the
 //! oldest readers are aborted with an error, and no other client is affected.
 
+use crate::long_statements::real_code;
 use dq_blackbox::assert_contains;
 use dq_blackbox::servers::Server;
 use dq_blackbox::testutil::single;
@@ -54,8 +55,8 @@ fn read_on(wire: &mut Wire, mut response: Frame) -> Frame {
 
 fn assert_evicted(response: &Frame) {
     let (code, text) = response.failure().expect("a failure");
-    assert_eq!(code, 10, "{text}");
     assert_contains!(text, "too old");
+    assert_eq!(real_code((code, text)), 10);
 }
 
 #[test]
@@ -116,7 +117,7 @@ fn old_page_limit_aborts_the_oldest_readers() {
     for wire in [&mut idle, &mut both] {
         for sql in ["DELETE FROM t", "COMMIT"] {
             let (code, text) = wire.refusal(&exec(sql));
-            assert_eq!(code, 516, "{text}");
+            assert_eq!(real_code((code, text.clone())), 516, "{text}");
         }
         let again = wire.query("SELECT count(*), sum(length(b)) FROM t");
         assert_eq!(again, counted, "as many rows of the same size");

@@ -9,22 +9,15 @@ const PEAK_KIB: u64 = 200 << 10;
 #[test]
 fn large_sorts_use_temporary_files_instead_of_memory() {
     let server = single(&[]);
-    let pool = pool_with(within(600), [&server], "sorts");
+    // These have no effect, or else everything would be in memory.
+    let settings = "PRAGMA temp_store = MEMORY; PRAGMA threads = 4; PRAGMA cache_size = -1000000";
+    let pool = pool_with(within(600).setup(settings), [&server], "sorts");
     let rows = |count: u64| {
         format!(
             "WITH RECURSIVE c(x) AS (VALUES(1) UNION ALL SELECT x + 1 FROM c WHERE x < {count}) \
              SELECT randomblob(1000) r FROM c"
         )
     };
-    // These have no effect, or else everything would be in memory.
-    for setting in [
-        "temp_store = MEMORY",
-        "threads = 4",
-        "cache_size = -1000000",
-    ] {
-        let rows: Vec<i64> = pool.rows(&format!("PRAGMA {setting}"));
-        assert!(rows.is_empty(), "{setting}");
-    }
     let (many, fewer) = (rows(400_000), rows(120_000));
     let sorted = format!("SELECT length(r) FROM ({many} ORDER BY r) LIMIT 1");
     assert_eq!(pool.number(&sorted), 1000);

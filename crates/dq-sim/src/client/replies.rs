@@ -110,6 +110,15 @@ pub(super) fn take_frame(buffer: &mut BytesMut) -> Option<Frame> {
     Some(Frame::Reply(match response {
         Response::Failure { code, message } => {
             let text = String::from_utf8_lossy(message).into_owned();
+            // The clients name no VFS, so inside a transaction they find some codes only in the message.
+            let real = || {
+                text.strip_suffix(')')?
+                    .rsplit_once(" (code ")?
+                    .1
+                    .parse()
+                    .ok()
+            };
+            let code = real().filter(|_| code == 1).unwrap_or(code);
             Err(Failure::Refused(code, text))
         }
         Response::Server { address, .. } => {
