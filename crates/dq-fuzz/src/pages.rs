@@ -346,7 +346,7 @@ impl Transaction {
             total,
             pages: parts.next_back().unwrap_or_default(),
             next: CommitId::new(total.into()).filter(|_| total % 3 == 0),
-            fence: None,
+            fences: Vec::new(),
         };
         let writes = parts.map(|pages| PageRequest::Write { pages });
         let encode = |request: PageRequest<'_>| {

@@ -49,7 +49,7 @@ pub use dq_sqlite_vfs::Error;
 pub use dq_sqlite_vfs::Reads;
 use libsqlite3_sys as sqlite;
 
-pub use import::import;
+pub use import::{import, import_if_present};
 pub use lock::{LockGuard, lock};
 pub use options::Options;
 

@@ -2,15 +2,20 @@
 //!
 //! It is the write lock of a database that is never written. Only the leader knows who holds that, so the holder keeps
 //! resuming its transaction, and any leader reserves databases with these names for it until it unlocks.
+//!
+//! That only decides whose turn it is, and a holder that is cut off loses its turn without knowing. So each holder also
+//! enters itself in a lease, and the leader refuses the commits of its predecessors: see `proto-spec/lease.md`.
 
+use std::hash::{BuildHasher, RandomState};
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use dq_client::pages::PageSession;
+use dq_client::pages::{Fenced, PageError, PageSession};
 use dq_server::Node;
 use dq_server::reader::pages::PageReader;
-use libsqlite3_sys::SQLITE_NOMEM;
+use dq_wire::lease::{self, Fence};
+use libsqlite3_sys::{SQLITE_FULL, SQLITE_NOMEM};
 
 use crate::{Error, convert};
 
@@ -20,8 +25,7 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
 /// How often the holder makes sure that the current leader knows of it.
 const RENEW_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How long a leader reserves the lock for a holder that it has lost touch with. Nobody else can have had it in between
-/// two renewals that are closer together.
+/// How long a leader reserves the lock for a holder that it has lost touch with.
 const RESERVED_FOR: Duration = Duration::from_secs(3);
 
 /// How often a waiting call checks that its node still runs.
@@ -34,27 +38,28 @@ const NOTICE_AFTER: Duration = Duration::from_secs(5);
 #[derive(Debug)]
 #[must_use = "the lock is released when this is dropped"]
 pub struct LockGuard {
-    /// Dropping it ends the thread that has the session.
-    _release: Sender<()>,
+    _fenced: Fenced,
 }
+
+/// Dropping it ends the thread that holds a write lock.
+pub(crate) type Held = Sender<()>;
 
 /// Takes the cluster-wide lock of this name, so that a migrator runs on one instance at a time.
 ///
 /// It blocks for as long as another caller holds the lock, and then [catches up](Node::catch_up), so even local reads see
-/// all that the previous holder has written. The lock belongs to none of your connections, and does not stop their
-/// reads or writes, or change how their transactions begin. In async code, call it before you start serving, or in
-/// `spawn_blocking`.
+/// all that the previous holder has written. The lock belongs to none of your connections, and does not change how their
+/// transactions begin. In async code, call it before you start serving, or in `spawn_blocking`.
 ///
 /// Other instances go on writing, so give the migrator an [immediate](crate::Options::immediate) connection. Otherwise a
 /// migration that reads before it writes fails with `SQLITE_BUSY`.
 ///
-/// The lock has no time limit, and needs no disk space. It is free as soon as the guard is dropped. If the holder's
-/// process ends, its connection breaks or the leader changes, the lock stays reserved for 3 s, in which the holder can
-/// claim it again.
+/// The lock has no time limit. It is free as soon as the guard is dropped and the instance's pending commits have ended.
+/// If the holder's process ends, its connection breaks or the leader changes, the lock stays reserved for 3 s, in which
+/// the holder can claim it again.
 ///
-/// **A holder that is suspended or cut off for longer can lose the lock** to a waiting instance. It logs a warning, but
-/// nothing stops its work. A migration can then run twice, unless it inserts its version in its own transaction, as those
-/// of sqlx and Diesel do by default.
+/// A holder that is suspended or cut off for longer can lose the lock to a waiting instance. Until it drops the guard,
+/// all its commits through this crate then fail with code 8 (`SQLITE_READONLY`), so a migration never runs twice. If the
+/// cluster's disks are full, the lock is granted for reading only: commits fail with code 13 until the guard is dropped.
 ///
 /// ```
 /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -72,13 +77,42 @@ pub struct LockGuard {
 ///
 /// # Errors
 /// The node has stopped, also while this waits. Or it is not [ready](Node::wait_ready) within a minute, or there is no
-/// leader for 30 s.
+/// leader for 30 s. Or the instance already holds 256 locks.
 pub fn lock(node: &Node, name: &str) -> Result<LockGuard, Error> {
-    lock_database(node, format!(".dq-lock-{name}.db"))
+    let database = format!(".dq-lock-{name}.db");
+    let (_, client) = node.readers().open_pages(&database).map_err(convert)?;
+    let held = lock_database(node, database.clone())?;
+    let fence = match take_lease(node, database) {
+        Ok(fence) => Ok(fence),
+        // An instance has to be able to start, and its migrator usually only reads.
+        Err(error) if error.sqlite_code() == Some(SQLITE_FULL) => Err(PageError {
+            code: SQLITE_FULL,
+            message: format!(
+                "the lock {name:?} was taken while the cluster's disks were full: make room, drop its guard, and take it again"
+            ),
+        }),
+        Err(error) => return Err(convert(error.into())),
+    };
+    let _fenced = client.add_fence(fence, held).map_err(convert)?;
+    // Only now has the previous holder made its last commit.
+    catch_up(node).map(|()| LockGuard { _fenced })
+}
+
+/// Becomes the holder of a lease, which shuts out the earlier ones.
+fn take_lease(node: &Node, name: String) -> dq_client::Result<Fence> {
+    let random = RandomState::new().hash_one(Instant::now());
+    let holder = format!("{}/{random:016x}", node.address());
+    let leases = node.pool(lease::DATABASE);
+    leases.execute(lease::CREATE, ())?;
+    leases.execute("REPLACE INTO lease VALUES (?, ?, 0, 0)", (&name, &holder))?;
+    Ok(Fence {
+        lease: name.into(),
+        holder: holder.into(),
+    })
 }
 
 /// Takes the write lock of a database, and keeps it.
-pub(crate) fn lock_database(node: &Node, database: String) -> Result<LockGuard, Error> {
+pub(crate) fn lock_database(node: &Node, database: String) -> Result<Held, Error> {
     let (local, client) = node.readers().open_pages(&database).map_err(convert)?;
     let mut session = client.writer(&database);
     catch_up(node)?;
@@ -86,10 +120,10 @@ pub(crate) fn lock_database(node: &Node, database: String) -> Result<LockGuard, 
         log::warn!("waiting for the lock {database:?}: `dq-server statements` shows who holds it");
         while !wait_for_lock(&mut session, &local, NOTICE_AFTER)? {}
     }
-    let (_release, released) = mpsc::channel();
+    let (held, released) = mpsc::channel();
     let thread = thread::Builder::new().name("dq-lock".to_owned());
-    match thread.spawn(move || hold(session, &database, &released)) {
-        Ok(_) => catch_up(node).map(|()| LockGuard { _release }),
+    match thread.spawn(move || hold(session, &released)) {
+        Ok(_) => Ok(held),
         Err(error) => Err(Error::new(
             SQLITE_NOMEM,
             format!("cannot start a thread: {error}"),
@@ -122,47 +156,16 @@ pub(crate) fn catch_up(node: &Node) -> Result<(), Error> {
     ready.map_err(|error| convert(error.into()))
 }
 
-fn hold(mut session: PageSession, database: &str, released: &Receiver<()>) {
-    // A renewal must not hide for long that it is getting nowhere.
+fn hold(mut session: PageSession, released: &Receiver<()>) {
+    // A renewal that gets nowhere must not delay the release for long.
     session.set_timeout(RESERVED_FOR);
-    // When the last successful renewal began. `None` while a loss has been logged, and the lock is not back.
-    let mut held_at = Some(Instant::now());
-    loop {
-        let is_released = released.recv_timeout(RENEW_INTERVAL) != Err(RecvTimeoutError::Timeout);
-        let began = Instant::now();
-        let renewed = if is_released {
-            Ok(())
-        } else {
-            session.renew_lock()
-        };
-        // A success proves little after a gap, since another holder leaves no trace in the database.
-        let gap = held_at.take().map(|at| at.elapsed());
-        match (gap, &renewed) {
-            (Some(_), Err(why)) => {
-                log::warn!("this instance may have lost the lock {database:?}: {why}");
-            }
-            (Some(gap), Ok(())) if gap >= RESERVED_FOR => log::warn!(
-                "this instance may have lost the lock {database:?}: it could not renew it for {} ms",
-                gap.as_millis()
-            ),
-            _ => {}
-        }
-        if is_released {
-            return session.unlock();
-        }
-        match renewed {
-            // The time before this response has been dealt with.
-            Ok(()) if gap.is_none_or(|gap| gap >= RESERVED_FOR) => held_at = Some(Instant::now()),
-            Ok(()) => held_at = Some(began),
-            // Without a leader the session keeps its grant, and with it its claim.
-            Err(_) if session.can_keep_lock() => {}
-            // Queueing again at least keeps further instances out.
-            Err(_) => {
-                while !session.lock(CHECK_INTERVAL).is_ok_and(|it| it.is_some())
-                    && released.recv_timeout(RENEW_INTERVAL) == Err(RecvTimeoutError::Timeout)
-                {
-                }
-            }
+    let is_wanted = || released.recv_timeout(RENEW_INTERVAL) == Err(RecvTimeoutError::Timeout);
+    while is_wanted() {
+        // Without a leader the session keeps its grant, and with it its claim.
+        if session.renew_lock().is_err() && !session.can_keep_lock() {
+            // Nobody may have taken the lease yet.
+            while !session.lock(CHECK_INTERVAL).is_ok_and(|it| it.is_some()) && is_wanted() {}
         }
     }
+    session.unlock();
 }

@@ -16,6 +16,7 @@ use dq_sqlite_vfs::{CommitPages, Error, PAGE_SIZE, Parameters, Pinned, Provider,
 use dq_vfs::Version;
 
 use self::databases::Database;
+use crate::import::forgotten;
 use crate::turns::{Change, TURN_PAGES, Writer};
 use crate::writers::{Finished, Grant, Writers};
 use crate::{NOT_DONE, Options, Reads, convert};
@@ -25,6 +26,7 @@ pub(crate) struct NodeProvider {
     readers: Readers,
     directory: Arc<Path>,
     options: Options,
+    is_temporary: bool,
 }
 
 impl NodeProvider {
@@ -33,6 +35,7 @@ impl NodeProvider {
             readers: node.readers().clone(),
             directory: node.meter().directory().into(),
             options,
+            is_temporary: node.is_temporary(),
         }
     }
 }
@@ -47,6 +50,10 @@ impl Provider for NodeProvider {
             ..self.options
         };
         let (local, client) = self.readers.open_pages(name).map_err(convert)?;
+        // Tests run beside the developer's own file.
+        if !self.is_temporary {
+            forgotten::check(name, &local, &client, options.timeout)?;
+        }
         let (database, writers) = Database::open(name, options, &local, client);
         Ok(Box::new(NodeSource {
             id: writers.add_connection(),

@@ -1,7 +1,14 @@
-//! The leases of `dq-server exec --single`, as far as a leader has to know them.
+//! The leases of `dq-server exec --single` and of `dq_sqlite::lock`, as far as a leader has to know them.
 
 /// The database with the table `lease`.
 pub const DATABASE: &str = ".dq-leases";
+
+/// Creates the table `lease`.
+pub const CREATE: &str = "CREATE TABLE IF NOT EXISTS lease (
+    name TEXT PRIMARY KEY, holder TEXT NOT NULL, counter INTEGER NOT NULL, duration_ms INTEGER NOT NULL)";
+
+/// The most fences of one commit. The leader checks them on its event loop.
+pub const FENCES_MAX: usize = 256;
 
 /// The environment variables in which `exec --preload` passes a [`Fence`] to the extension: its lease and its holder.
 pub const VARIABLES: [&str; 2] = ["DQ_EXEC_LEASE", "DQ_EXEC_HOLDER"];

@@ -8,7 +8,7 @@ use std::num::NonZeroU64;
 use crate::codec::{DecodeError, Reader, put_blob, put_u32, put_u64};
 use crate::command::PAGE_SIZE;
 use crate::header::{Header, begin_message, finish_message};
-use crate::lease::Fence;
+use crate::lease::{FENCES_MAX, Fence};
 use crate::request::FollowerState;
 
 /// The VFS name in [`Request::Open`](crate::Request::Open) that opens a session for page requests instead of SQL.
@@ -186,8 +186,8 @@ pub enum PageRequest<'a> {
         pages: Vec<NumberedPage<'a>>,
         /// Keeps the lock for a transaction with this id. Only for a node that [can](PageResponse::can_keep_lock).
         next: Option<CommitId>,
-        /// The lease that it depends on. Nodes up to 0.2 ignore it.
-        fence: Option<Fence>,
+        /// The leases that it depends on. Nodes up to 0.10 check only the first.
+        fences: Vec<Fence>,
     },
     /// A message that gets no response.
     Notify(Notification),
@@ -277,7 +277,7 @@ impl<'a> PageRequest<'a> {
                     total: r.u32()?,
                     pages: read_pages(r)?,
                     next: (flags & 2 != 0).then(|| read_commit_id(r)).transpose()?,
-                    fence: (!r.is_empty()).then(|| read_fence(r)).transpose()?,
+                    fences: read_fences(r)?,
                 }
             }
             _ => PageRequest::Notify(match r.u64()? {
@@ -350,7 +350,7 @@ impl<'a> PageRequest<'a> {
                 total,
                 pages,
                 next,
-                fence,
+                fences,
             } => {
                 let flags = u32::from(*pins) | u32::from(next.is_some()) << 1;
                 put_version(out, Some(*base), flags);
@@ -360,7 +360,7 @@ impl<'a> PageRequest<'a> {
                 if let Some(next) = next {
                     put_u64(out, next.get());
                 }
-                if let Some(fence) = fence {
+                for fence in fences {
                     put_blob(out, &fence.lease);
                     put_blob(out, &fence.holder);
                 }
@@ -485,11 +485,16 @@ fn read_commit_id(r: &mut Reader<'_>) -> Result<CommitId, DecodeError> {
     CommitId::new(r.u64()?).ok_or_else(|| r.malformed("commit id", 8))
 }
 
-fn read_fence(r: &mut Reader<'_>) -> Result<Fence, DecodeError> {
-    Ok(Fence {
-        lease: r.blob()?.to_vec(),
-        holder: r.blob()?.to_vec(),
-    })
+fn read_fences(r: &mut Reader<'_>) -> Result<Vec<Fence>, DecodeError> {
+    let mut fences = Vec::new();
+    while !r.is_empty() {
+        if fences.len() == FENCES_MAX {
+            return Err(r.malformed("number of fences", 0));
+        }
+        let (lease, holder) = (r.blob()?.to_vec(), r.blob()?.to_vec());
+        fences.push(Fence { lease, holder });
+    }
+    Ok(fences)
 }
 
 pub(crate) fn read_position(r: &mut Reader<'_>) -> Result<LogPosition, DecodeError> {
@@ -571,7 +576,7 @@ mod tests {
                 total: 4,
                 pages: pages.clone(),
                 next: CommitId::new(5),
-                fence: None,
+                fences: Vec::new(),
             },
             PageRequest::Write { pages },
             PageRequest::Notify(Notification::Keepalive),

@@ -161,7 +161,7 @@ async fn open(node: &Node, vfs: &str, old_file: &Path) -> Result<App, Box<dyn Er
     let (handle, old_file) = (node.clone(), old_file.to_owned());
     let guard = spawn_blocking(move || {
         let guard = dq_sqlite::lock(&handle, "migrations")?;
-        dq_sqlite::import(&handle, "notes", old_file).map(|_| guard)
+        dq_sqlite::import_if_present(&handle, "notes", old_file).map(|_| guard)
     });
     let guard = guard.await??;
     let migrator = pool(1).connect_with(url.vfs(migrator_vfs)).await?;

@@ -248,11 +248,11 @@ fn import_survives_a_kill_at_any_moment() {
         let (original, scratch) = (content(dir.path()), dir.path().join("notes.db.dq-scratch"));
 
         let instance = Instance::start(dir.path(), &address, &[]);
-        wait_for("the import begins", || scratch.exists() || !file.exists());
+        wait_for("the import begins", || scratch.exists() || !file.is_file());
         let began = Instant::now();
         match duration {
             Some(duration) => thread::sleep(duration * (kill - 1) / (kills - 1)),
-            None => wait_for("the import ends", || !file.exists()),
+            None => wait_for("the import ends", || !file.is_file()),
         }
         duration.get_or_insert(began.elapsed());
         drop(instance);
@@ -260,22 +260,25 @@ fn import_survives_a_kill_at_any_moment() {
         let mut instance = Instance::start(dir.path(), &address, &[]);
         assert_eq!(instance.ask("GET /notes", ""), r#"[[1,"old"]]"#);
         assert!(content(&dir.path().join("dq-imported")) == original);
-        assert!(!file.exists() && !scratch.exists());
+        assert!(file.is_dir() && !scratch.exists());
     }
 }
 
 #[test]
-fn empty_database_beside_a_file_of_its_name_is_reported() {
+fn empty_database_beside_a_file_of_its_name_is_refused() {
     let dir = tempfile::tempdir().expect("a directory");
     let [address] = free_addresses();
-    write_old_file(&dir.path().join("notes"));
-    for warnings in [1, 0] {
+    let (file, aside) = (dir.path().join("notes"), dir.path().join("aside"));
+    write_old_file(&file);
+    let mut instance = Instance::start(dir.path(), &address, &[]);
+    assert!(!instance.process.wait().expect("it ends").success());
+    assert!(instance.log().contains("./notes was not imported"));
+
+    // Once the database has tables, the file is no obstacle.
+    for (from, to) in [(&file, &aside), (&aside, &file)] {
+        fs::rename(from, to).expect("moved");
         let mut instance = Instance::start(dir.path(), &address, &[]);
         assert_eq!(instance.ask("GET /notes", ""), "[]");
-        assert_eq!(
-            instance.log().matches("./notes is not used").count(),
-            warnings
-        );
     }
 }
 

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use dq_wire::pages::{PAGE_SESSION_ID, PageRequest, PageResponse, VFS_PAGES};
 use dq_wire::{Request, Response};
 
+use super::fences::Conditions;
 use super::health::{Health, TIMEOUT_MAX};
 use super::keepalive::Keepalives;
 use super::{PageSession, Reads, Watermark};
@@ -31,14 +32,15 @@ const READ_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a writer looks for the leader before it checks whether any node accepts it.
 const LEADER_SEARCH: Duration = Duration::from_secs(1);
 
-/// Opens page sessions. Clones share leader discovery, the knowledge of failed nodes, the watermark and the keepalive
-/// thread.
+/// Opens page sessions. Clones share leader discovery, the knowledge of failed nodes, the watermark, the fences and the
+/// keepalive thread.
 #[derive(Clone)]
 pub struct PageClient {
     health: Arc<Mutex<Health>>,
     leader: Arc<Connector>,
     pub(super) keepalives: Arc<Keepalives>,
     watermark: Arc<Watermark>,
+    pub(super) conditions: Conditions,
 }
 
 impl PageClient {
@@ -49,6 +51,7 @@ impl PageClient {
             health: Arc::default(),
             keepalives: Arc::default(),
             watermark: Arc::default(),
+            conditions: Arc::default(),
         }
     }
 

@@ -84,6 +84,7 @@ impl PageSession {
         pages: &dyn CommitPages,
         then: Then,
     ) -> Result<VersionId, PageError> {
+        let (fences, _locks) = self.client.fences().inspect_err(|_| self.unlock())?;
         let total = pages.count();
         let last_round = total.saturating_sub(1) / PAGES_PER_ROUND_TRIP * PAGES_PER_ROUND_TRIP;
         let (mut buffer, mut unreadable) = (Vec::new(), None);
@@ -128,7 +129,7 @@ impl PageSession {
                 total: u32::try_from(total).unwrap_or(u32::MAX),
                 pages: last.to_vec(),
                 next: next.filter(|_| session.can_keep_lock()),
-                fence: session.client.config().fence.as_deref().cloned(),
+                fences: fences.clone(),
             };
             let requests = parts.map(write).chain([commit]);
             let committed = session.call_all(requests, |response| {

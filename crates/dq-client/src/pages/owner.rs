@@ -20,6 +20,11 @@ impl LockOwner {
         self.thread.store(thread, Relaxed);
     }
 
+    /// Returns the thread's id.
+    pub fn thread(&self) -> u32 {
+        self.thread.load(Relaxed)
+    }
+
     pub(super) fn is_stopped(&self) -> bool {
         let status = std::fs::read(format!("/proc/{}/status", self.thread.load(Relaxed)))
             .unwrap_or_default();

@@ -48,6 +48,7 @@ pub struct NodeBuilder {
     pub(super) extensions: Vec<dq_vfs::Extension>,
     pub(super) search: join::Search,
     pub(super) identity: bool,
+    pub(super) is_temporary: bool,
     pub(super) client: dq_client::Config,
 }
 
@@ -82,6 +83,7 @@ impl NodeBuilder {
             extensions: Vec::new(),
             search: join::Search::default(),
             identity: true,
+            is_temporary: false,
             client: dq_client::Config::new().pool_size(POOL_SIZE),
         }
     }

@@ -85,6 +85,7 @@ struct Running {
     search: Mutex<Option<Sender<()>>>,
     /// The directory of a [temporary](Node::temporary) node, until it stops.
     temporary_dir: Mutex<Option<TempDir>>,
+    is_temporary: bool,
 }
 
 impl Node {

@@ -453,6 +453,7 @@ impl NodeBuilder {
             readers: Readers::new(readers, pool_client, id, known),
             exit,
             temporary_dir: Mutex::default(),
+            is_temporary: self.is_temporary,
         })))
     }
 

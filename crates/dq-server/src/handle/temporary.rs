@@ -31,15 +31,22 @@ impl Node {
         let address = socket.local_addr().to_string();
         // Node 1 bootstraps without looking for peers.
         let builder = Node::builder(dir.path()).id(1).address(address);
-        let node = builder.with_small_log().start_on(socket)?;
+        let node = builder.temporary().start_on(socket)?;
         *lock(&node.0.temporary_dir) = Some(dir);
         Ok(node)
+    }
+
+    /// Returns whether this is a temporary node, or a member of a temporary cluster.
+    #[doc(hidden)]
+    pub fn is_temporary(&self) -> bool {
+        self.0.is_temporary
     }
 }
 
 impl NodeBuilder {
-    pub(super) fn with_small_log(mut self) -> NodeBuilder {
+    pub(super) fn temporary(mut self) -> NodeBuilder {
         self.log_layout.segment_size = SEGMENT_BYTES;
+        self.is_temporary = true;
         self
     }
 }

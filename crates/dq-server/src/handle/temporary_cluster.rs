@@ -244,7 +244,7 @@ impl Slot {
         let reservation = cfg!(target_os = "linux").then_some(port);
         (builder.search.peers, builder.search.join) = (None, Vec::new());
         let builder = builder
-            .with_small_log()
+            .temporary()
             .id(index as u64 + 1)
             .bootstrap(index == 0);
         Ok(Slot {

@@ -549,7 +549,7 @@ impl PageClient {
             total: pages.len() as u32,
             pages: last.to_vec(),
             next: self.next.map(|next| next.id),
-            fence: None,
+            fences: Vec::new(),
         };
         let dies = client.below(20) == 0;
         if dies || self.drops_connection() {

@@ -3,7 +3,9 @@
 //! The file is copied and checked, its pages are sent as one commit, and only then is it moved aside. So after a kill,
 //! the file is where it was, or the cluster has all of it, or both.
 
+pub(crate) mod forgotten;
 mod image;
+mod placeholder;
 
 use std::fmt::Display;
 use std::io;
@@ -13,7 +15,7 @@ use std::time::Duration;
 use dq_server::Node;
 use dq_server::reader::pages::PageReader;
 use dq_sqlite_vfs::PAGE_SIZE;
-use dq_sqlite_vfs::originals::move_aside;
+use dq_sqlite_vfs::originals::{ORIGINALS, move_aside};
 use dq_vfs::PageNo;
 use libsqlite3_sys::{SQLITE_BUSY, SQLITE_CANTOPEN, SQLITE_CONSTRAINT};
 
@@ -24,14 +26,17 @@ use crate::{Error, convert};
 /// How long the import waits for another writer of the database.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Loads the SQLite file at `path` into a database that has no tables, and returns whether there was anything to load.
+/// Loads the SQLite file at `path` into a database that has no tables, and returns whether this call has loaded it.
 ///
 /// The import is one transaction. It includes the file's WAL, and converts any page size. Afterwards the file moves,
-/// unchanged, to the subdirectory `dq-imported` of its directory. Without a file, or with one that has no tables, this
-/// does nothing, so the call can stay in your start-up code.
+/// unchanged, to the subdirectory `dq-imported` of its directory. A directory takes its place, so that a job that still
+/// backs up the old path fails.
 ///
-/// Call it before you open the database, and **start the instance that has the file first**. Otherwise another instance's
-/// migrations create tables, and the import is refused.
+/// Once the database has tables, the file need not exist, so the call can stay in your start-up code. Until then, a
+/// missing file is an error. For a service that can also start without data, use [`import_if_present`].
+///
+/// Call it before you open the database, and **start the instance that has the file first**. Until that has imported it,
+/// the call fails on the others.
 ///
 /// The file is checked as by `dq-server restore`. An index on a function or collation that the program redefines, such as
 /// `lower` or `NOCASE`, only causes a warning.
@@ -50,15 +55,59 @@ const BUSY_TIMEOUT: Duration = Duration::from_secs(30);
 ///
 /// # Errors
 /// The file is corrupt (code 11), is no database (26), is open in a program (5), or cannot be read or moved (14). The
-/// database already has other content (19). Or the cluster is unavailable. After any error, it is safe to call this again.
+/// database has no tables, and the file is missing or has none either (14). The database already has other content (19).
+/// Or the cluster is unavailable. After any error, it is safe to call this again.
 pub fn import(node: &Node, database: &str, path: impl AsRef<Path>) -> Result<bool, Error> {
-    let path = path.as_ref();
-    let imported = import_file(node, database, path);
-    imported.map_err(|error| context(format_args!("cannot import {}", path.display()), error))
+    import_or(node, database, path.as_ref(), |why| {
+        let message = format!(
+            "{why}, and the database {database:?} has no tables: check the path, and start the instance that has the \
+             file first. To start without data, call import_if_present instead"
+        );
+        Err(Error::new(SQLITE_CANTOPEN, message))
+    })
 }
 
-fn import_file(node: &Node, database: &str, path: &Path) -> Result<bool, Error> {
+/// Like [`import`], but if there is no file, or it has no tables, the database starts empty.
+///
+/// Nothing tells a new installation from a wrong path, so check the result if you know that there is data. **Start the
+/// instance that has the file first.** Otherwise another instance's migrations create tables, and the import is refused.
+///
+/// # Errors
+/// The others of [`import`]. That includes a database without tables if this file has been imported before.
+pub fn import_if_present(
+    node: &Node,
+    database: &str,
+    path: impl AsRef<Path>,
+) -> Result<bool, Error> {
+    import_or(node, database, path.as_ref(), |why| {
+        let shown = path.as_ref().display();
+        log::info!("the database {database:?} starts empty: did not import {shown}, because {why}");
+        Ok(false)
+    })
+}
+
+/// `start_empty` is given the reason if neither the file nor the database has tables.
+fn import_or(
+    node: &Node,
+    database: &str,
+    path: &Path,
+    start_empty: impl FnOnce(&str) -> Result<bool, Error>,
+) -> Result<bool, Error> {
+    // The working directory is the usual cause of a missing file.
+    let shown = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
+    import_file(node, database, path, start_empty)
+        .map_err(|error| context(format_args!("cannot import {}", shown.display()), error))
+}
+
+fn import_file(
+    node: &Node,
+    database: &str,
+    path: &Path,
+    start_empty: impl FnOnce(&str) -> Result<bool, Error>,
+) -> Result<bool, Error> {
+    let is_imported = placeholder::exists(path);
     let size = match path.metadata() {
+        _ if is_imported => None,
         Err(error) if error.kind() == io::ErrorKind::NotFound => None,
         file => Some(file.map_err(io_error)?.len()),
     };
@@ -68,29 +117,39 @@ fn import_file(node: &Node, database: &str, path: &Path) -> Result<bool, Error> 
         catch_up(node)?;
     }
     match (size, has_tables(&local)) {
-        // Any tool that looks at the old path after the import leaves an empty file there.
-        (None | Some(0), true) => return Ok(false),
-        (None, false) => {
-            let path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
-            log::warn!(
-                "the database {database:?} starts empty, because there is no {} to import",
-                path.display()
-            );
+        // Without a placeholder, any tool that looks at the old path leaves an empty file there.
+        (None | Some(0), true) => {
+            placeholder::create_if_moved(path);
             return Ok(false);
         }
+        (None, false) if is_imported => {
+            let message = format!(
+                "it has been imported before, but the database {database:?} has no tables: check the node's directory \
+                 and its peers, or restore a backup. To start over, delete that directory, and take the file back \
+                 from {ORIGINALS}"
+            );
+            return Err(Error::new(SQLITE_CANTOPEN, message));
+        }
+        (None, false) => return start_empty("there is no such file"),
         (Some(_), _) => {}
     }
     // Instances on one machine may be given the same file. The caller may hold any of the public locks.
-    let _guard = lock_database(node, ".dq-import".to_owned())?;
+    let _held = lock_database(node, ".dq-import".to_owned())?;
+    catch_up(node)?;
     // A WAL is next to the target of a link.
     let path = match path.canonicalize() {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
+        _ if placeholder::exists(path) => return Ok(false),
+        Err(error) if error.kind() == io::ErrorKind::NotFound && has_tables(&local) => {
+            return Ok(false);
+        }
         path => path.map_err(io_error)?,
     };
     let image = Image::of(&path)?;
     if !has_schema(image.first_page()) {
-        log::info!("nothing to import: {} has no tables", path.display());
-        return Ok(false);
+        if has_tables(&local) {
+            return Ok(false);
+        }
+        return start_empty("it has no tables");
     }
     store(node, database, image)?;
     let kept = move_aside(&path).map_err(io_error);
@@ -100,6 +159,7 @@ fn import_file(node: &Node, database: &str, path: &Path) -> Result<bool, Error> 
             error,
         )
     })?;
+    placeholder::create_if_moved(&path);
     log::info!("imported {database:?}; the original is {}", kept.display());
     catch_up(node)
         .map_err(|error| context("the cluster has its data, but this node lags", error))?;
@@ -152,25 +212,6 @@ fn has_tables(local: &PageReader) -> bool {
     page_one.map_or(true, |page| {
         page.is_some_and(|page| has_schema(page.bytes()))
     })
-}
-
-/// Warns if a program opens an empty database where it would have opened a file without `vfs=dq`.
-pub(crate) fn warn_of_ignored_file(database: &str, local: &PageReader) {
-    if has_tables(local) {
-        return;
-    }
-    // Only the size is checked, since opening and closing the file would release this process's locks on it.
-    let has_pages = |name: &String| {
-        let file = Path::new(name).metadata();
-        file.is_ok_and(|file| file.is_file() && file.len() > 0 && file.len().is_multiple_of(512))
-    };
-    let names = ["", ".db", ".sqlite", ".sqlite3"].map(|suffix| format!("{database}{suffix}"));
-    if let Some(file) = names.into_iter().find(has_pages) {
-        log::warn!(
-            "the replicated database {database:?} is empty, and the file ./{file} is not used: to load its data, call \
-             dq_sqlite::import before you open the database"
-        );
-    }
 }
 
 fn io_error(error: io::Error) -> Error {

@@ -49,7 +49,6 @@ impl Database {
         let node = local.node();
         let (mut open, key) = (lock(&OPEN), (Arc::as_ptr(&node).addr(), name.to_owned()));
         let database = open.get(&key).and_then(Weak::upgrade).unwrap_or_else(|| {
-            crate::import::warn_of_ignored_file(name, local);
             let database = Arc::default();
             open.retain(|_, other| other.strong_count() > 0);
             open.insert(key, Arc::downgrade(&database));

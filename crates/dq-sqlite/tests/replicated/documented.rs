@@ -6,7 +6,7 @@ options.register(&node)?;
 options.immediate(true).register_as(&node, "dq-immediate")?; // to migrate while other instances write
 
 let guard = dq_sqlite::lock(&node, "migrations")?; // one instance at a time
-dq_sqlite::import(&node, "notes", old_file)?; // loads your SQLite file once, if it exists
+dq_sqlite::import(&node, "notes", old_file)?; // loads your SQLite file at the first start
 migrate(&mut rusqlite::Connection::open("file:notes?vfs=dq-immediate")?)?; // your migrator, unchanged
 drop(guard);
 

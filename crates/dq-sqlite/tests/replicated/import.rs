@@ -7,7 +7,7 @@ use std::path::Path;
 use std::thread;
 
 use dq_blackbox::assert_contains;
-use dq_sqlite::import;
+use dq_sqlite::{import, import_if_present};
 use rusqlite::Connection;
 use rusqlite::functions::FunctionFlags;
 use tempfile::{TempDir, tempdir};
@@ -77,9 +77,7 @@ fn every_kind_of_file_arrives_whole_and_is_kept_aside() {
         let load = |dir: &TempDir| import(cluster.node(1), &name, dir.path().join("app.db"));
         assert_eq!([load(&dir), load(&dir)], [Ok(true), Ok(false)], "{sql}");
         assert!(files(&dir.path().join("dq-imported")) == before, "{sql}");
-        assert_eq!(fs::read_dir(&dir).unwrap().count(), 1, "{sql}");
-        fs::write(dir.path().join("app.db"), "").unwrap();
-        assert_eq!(load(&dir), Ok(false), "a tool has looked at the old path");
+        assert_eq!(fs::read_dir(&dir).unwrap().count(), 2, "{sql}");
 
         let db = cluster.open_with(1, &name, "&dq_reads=local");
         extend(&db);
@@ -204,6 +202,46 @@ fn bad_file_is_refused_by_name_and_nothing_changes() {
     run(&db, "DROP TABLE kept");
     assert_eq!(import(cluster.node(0), "db", &path), Ok(true));
     assert_eq!(number(&db, "SELECT count(*) FROM t"), 100);
+}
+
+#[test]
+fn import_of_nothing_fails_until_the_database_has_tables() {
+    let cluster = Cluster::start(1, |node| node);
+    let (node, dir) = (cluster.node(0), crashed_after("PRAGMA user_version = 1"));
+    let paths = ["missing.db", "app.db"].map(|name| dir.path().join(name));
+    for (path, why) in paths.iter().zip(["no such file", "it has no tables"]) {
+        let error = import(node, "db", path).unwrap_err();
+        assert_eq!(error.code, 14);
+        assert_contains!(error.message, why, "import_if_present");
+        assert_eq!(import_if_present(node, "db", path), Ok(false));
+    }
+    run(&cluster.open(0, "db"), DATA);
+    for path in &paths {
+        assert_eq!(import(node, "db", path), Ok(false));
+    }
+    assert_eq!(Vec::from_iter(files(dir.path()).into_keys()), ["app.db"]);
+}
+
+#[test]
+fn old_path_cannot_be_backed_up_after_the_import() {
+    let (cluster, dir) = (Cluster::start(1, |node| node), crashed_after(DATA));
+    let (node, path) = (cluster.node(0), dir.path().join("app.db"));
+    let is_occupied = || Connection::open(&path).is_err() && fs::read(&path).is_err();
+    assert_eq!(import_if_present(node, "db", &path), Ok(true));
+    assert!(is_occupied());
+    // As after the loss of the node's directory.
+    let error = import_if_present(node, "other", &path).unwrap_err();
+    assert_contains!(error.message, "has been imported before");
+
+    // A kill or an earlier release has left the path free, and a job may have put an empty file there.
+    for has_file in [false, true] {
+        fs::remove_dir_all(&path).unwrap();
+        if has_file {
+            fs::write(&path, "").unwrap();
+        }
+        assert_eq!(import(node, "db", &path), Ok(false));
+        assert!(is_occupied());
+    }
 }
 
 #[test]

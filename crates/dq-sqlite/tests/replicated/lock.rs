@@ -1,18 +1,20 @@
 //! `dq_sqlite::lock`. The example's tests run the real migrators under it, and kill its holder.
 
 use std::io;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::{Arc, Mutex, mpsc};
 use std::thread;
 
+use dq_blackbox::or_return;
 use dq_blackbox::proxy::Proxy;
-use dq_blackbox::testutil::wait_for;
+use dq_blackbox::servers::free_address;
+use dq_blackbox::small_disk::{SmallDisk, fill};
+use dq_blackbox::testutil::{retry, wait_for};
 use dq_client::{Config, MemStore};
 use dq_server::Node;
 use dq_wire::pages::message_type;
 
 use crate::cluster::{Cluster, TIMEOUT, code, number, run, script};
-use crate::options::logged;
 use crate::proxy::start_with;
 
 /// Returns whether a writer is queued on this node.
@@ -82,7 +84,7 @@ fn lose_leader(is_waiting_before: bool) {
 }
 
 #[test]
-fn holder_that_has_lost_the_lock_says_so() {
+fn holder_that_has_lost_any_of_its_locks_cannot_commit() {
     let is_cut = Arc::new(AtomicBool::new(false));
     let breaks = Arc::clone(&is_cut);
     let proxy = Proxy::start(move |link| {
@@ -95,16 +97,87 @@ fn holder_that_has_lost_the_lock_says_so() {
         link.forward_bytes(|_| {})
     });
     let cluster = start_with(&proxy, 1, 2);
-    let warnings = || logged(r#"may have lost the lock ".dq-lock-lost.db""#, || ());
-    let guard = dq_sqlite::lock(cluster.node(1), "lost").unwrap();
-    assert_eq!(warnings(), 0);
-    is_cut.store(true, SeqCst);
-    // The leader's own instance does not go through the proxy. It is done before the holder is back.
-    drop(dq_sqlite::lock(cluster.node(0), "lost").unwrap());
-    is_cut.store(false, SeqCst);
-    wait_for(TIMEOUT, "the holder warns", || warnings() > 0);
+    let [first, second] = [1, 0].map(|node| cluster.open(node, "db"));
+    run(&first, "CREATE TABLE price AS SELECT 5 AS cents");
+    let migration = "UPDATE price SET cents = cents * 100";
+    for lost in 0..2 {
+        let names = ["older", "newer"];
+        let mut guards = names.map(|name| dq_sqlite::lock(cluster.node(1), name).ok());
+        run(
+            &first,
+            "UPDATE price SET cents = 6; UPDATE price SET cents = 5",
+        );
+        is_cut.store(true, SeqCst);
+        // The leader's own instance does not go through the proxy. It is done before the holder is back.
+        let successor = dq_sqlite::lock(cluster.node(0), names[lost]).unwrap();
+        run(&second, migration);
+        drop(successor);
+        is_cut.store(false, SeqCst);
+        assert_eq!(code(script(&first, migration)), 8);
+        assert_eq!(number(&first, "SELECT cents FROM price"), 500);
+
+        // Nobody has taken the other lock while it could not be renewed.
+        guards[lost] = None;
+        run(&first, "UPDATE price SET cents = 7");
+    }
+}
+
+#[test]
+fn commit_that_overlaps_the_release_succeeds() {
+    let (arrive, arrived) = mpsc::channel();
+    let gate = Arc::new(Mutex::new(()));
+    let passage = Arc::clone(&gate);
+    let proxy = Proxy::start(move |link| {
+        link.for_each_request(|request| {
+            if request.header.kind == message_type::COMMIT {
+                let _ = arrive.send(());
+                drop(passage.lock().unwrap());
+            }
+            link.send(&request.to_bytes())
+        })?;
+        link.forward_bytes(|_| {})
+    });
+    let cluster = &start_with(&proxy, 1, 2);
+    let guard = dq_sqlite::lock(cluster.node(1), "db").unwrap();
+    thread::scope(|scope| {
+        let closed = gate.lock().unwrap();
+        scope.spawn(|| run(&cluster.open(1, "db"), "CREATE TABLE t (n)"));
+        arrived.recv().unwrap();
+        drop(guard);
+        let next = scope.spawn(|| drop(dq_sqlite::lock(cluster.node(0), "db").unwrap()));
+        wait_for(TIMEOUT, "the next caller has come", || {
+            next.is_finished() || has_waiter(cluster.node(0))
+        });
+        drop(closed);
+    });
+}
+
+#[test]
+fn lock_on_a_full_disk_allows_only_reads() {
+    let disk = or_return!(SmallDisk::mount_or_skip("64m"));
+    let node = Node::builder(disk.path().join("node"));
+    let node = node.address(free_address().unwrap()).start().unwrap();
+    dq_sqlite::register_as(&node, "full").unwrap();
+    let db = rusqlite::Connection::open("file:db?vfs=full").unwrap();
+    run(&db, "CREATE TABLE t (data)");
+    let filler = disk.path().join("filler");
+    fill(&filler);
+    let insert = |size| format!("INSERT INTO t VALUES (randomblob({size}))");
+    for size in [500_000, 20_000, 1] {
+        while code(script(&db, &insert(size))) != 13 {}
+    }
+    let guard = dq_sqlite::lock(&node, "migrations").unwrap();
+    let rows = number(&db, "SELECT count(*) FROM t");
+
+    std::fs::remove_file(filler).unwrap();
+    retry(TIMEOUT, || {
+        node.pool("other").execute("CREATE TABLE t (n)", ())
+    });
+    assert_eq!(code(script(&db, &insert(1))), 13);
     drop(guard);
-    drop(dq_sqlite::lock(cluster.node(0), "lost").unwrap());
+    let _guard = dq_sqlite::lock(&node, "migrations").unwrap();
+    run(&db, &insert(1));
+    assert_eq!(number(&db, "SELECT count(*) FROM t"), rows + 1);
 }
 
 #[test]

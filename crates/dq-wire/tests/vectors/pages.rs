@@ -74,10 +74,10 @@ fn page_messages_match_the_spec() {
                 total: 2,
                 pages: Vec::new(),
                 next: None,
-                fence: Some(Fence {
+                fences: vec![Fence {
                     lease: b"app".into(),
                     holder: b"me".into(),
-                }),
+                }],
             },
         ),
         ("complete-lock", lock(LockMode::Complete(version), id)),
@@ -90,7 +90,7 @@ fn page_messages_match_the_spec() {
                 total: 2,
                 pages: Vec::new(),
                 next: id,
-                fence: None,
+                fences: Vec::new(),
             },
         ),
         ("notify", PageRequest::Notify(Notification::Release)),

@@ -15,7 +15,7 @@ use clap::Parser;
 use dq_client::{Config, Pool, RetryPolicy, Roster};
 use dq_wire::codes::{ERROR, FULL};
 pub(super) use dq_wire::lease::DATABASE;
-use dq_wire::lease::Fence;
+use dq_wire::lease::{CREATE, Fence};
 use ring::rand::{SystemRandom, generate};
 
 use super::guard::{Control, now_ms};
@@ -38,9 +38,7 @@ const REQUEST_TIMEOUT: u64 = 3;
 
 /// The trigger turns the first attempt to take a held lease into a challenge. It also binds the standbys of release 0.2,
 /// which know of no challenges.
-const CREATE: &str = "BEGIN IMMEDIATE;
-CREATE TABLE IF NOT EXISTS lease (
-    name TEXT PRIMARY KEY, holder TEXT NOT NULL, counter INTEGER NOT NULL, duration_ms INTEGER NOT NULL);
+const CREATE_CHALLENGES: &str = "
 CREATE TABLE IF NOT EXISTS challenge (name TEXT PRIMARY KEY, holder TEXT NOT NULL, counter INTEGER NOT NULL);
 CREATE TRIGGER IF NOT EXISTS challenge_first BEFORE UPDATE OF holder ON lease
 WHEN old.duration_ms > 0 AND new.holder <> old.holder AND (old.name, old.holder, old.counter) NOT IN challenge
@@ -49,8 +47,7 @@ BEGIN
     DELETE FROM challenge WHERE name = old.name;
     INSERT INTO challenge VALUES (old.name, old.holder, old.counter + 1);
     SELECT RAISE(IGNORE);
-END;
-COMMIT";
+END";
 const READ: &str = "SELECT holder, counter, duration_ms, (name, holder, counter) IN challenge FROM lease WHERE name = ?";
 const ACQUIRE: &str = "INSERT INTO lease VALUES (?1, ?2, 0, ?3) ON CONFLICT (name) DO UPDATE
     SET holder = ?2, counter = counter + 1, duration_ms = ?3 WHERE holder = ?4 AND counter = ?5";
@@ -255,7 +252,8 @@ impl Candidate {
     fn with_tables<T>(&self, request: impl Fn() -> dq_client::Result<T>) -> dq_client::Result<T> {
         match request() {
             Err(error) if error.sqlite_code() == Some(ERROR) => {
-                self.pool.execute(CREATE, ()).and_then(|_| request())
+                let create = format!("BEGIN IMMEDIATE; {CREATE}; {CREATE_CHALLENGES}; COMMIT");
+                self.pool.execute(&create, ()).and_then(|_| request())
             }
             result => result,
         }

@@ -138,7 +138,7 @@ fn page_table() -> Vec<(Vec<u8>, Level)> {
         total: 0,
         pages: Vec::new(),
         next: None,
-        fence: None,
+        fences: Vec::new(),
     };
     let lock = |mode| PageRequest::Lock {
         mode,

@@ -23,7 +23,7 @@ const LOADED_PAGES_MAX: u32 = 256;
 
 const DEPOSED: Refusal = Refusal {
     code: READONLY,
-    message: "the commit was refused, because another instance has the lease of --single",
+    message: "the commit was refused, because another instance has the lease of --single, or the lock of dq_sqlite::lock",
 };
 
 const UNREADABLE: Refusal = Refusal {
@@ -31,18 +31,18 @@ const UNREADABLE: Refusal = Refusal {
     message: "the commit was refused, because the leader cannot read the lease in .dq-leases",
 };
 
-/// The fence of a session's latest commit.
+/// The fences of a session's latest commit.
 #[derive(Debug, Default)]
 pub(super) struct SessionFence {
-    fence: Option<Fence>,
-    /// The version of the leases that last allowed it, so that there is one query for each renewal, not for each commit.
+    fences: Vec<Fence>,
+    /// The version of the leases that last allowed them, so that there is one query for each renewal, not for each commit.
     allowed_by: Cell<Option<u64>>,
 }
 
 impl SessionFence {
-    pub(super) fn set(&mut self, fence: Option<Fence>) {
-        if self.fence != fence {
-            (self.fence, self.allowed_by) = (fence, Cell::default());
+    pub(super) fn set(&mut self, fences: Vec<Fence>) {
+        if self.fences != fences {
+            (self.fences, self.allowed_by) = (fences, Cell::default());
         }
     }
 }
@@ -50,14 +50,17 @@ impl SessionFence {
 impl Replica {
     /// Returns why a session's commit must not be published now, if there is a reason.
     pub(crate) fn fence_refusal(&self, conn: &Conn) -> Option<&'static Refusal> {
-        let SessionFence { fence, allowed_by } = &conn.session.as_ref()?.pages.as_ref()?.fence;
-        let (fence, name) = (fence.as_ref()?, DATABASE.as_bytes());
+        let SessionFence { fences, allowed_by } = &conn.session.as_ref()?.pages.as_ref()?.fence;
+        if fences.is_empty() {
+            return None;
+        }
+        let name = DATABASE.as_bytes();
         let leases = match self.leadership.leader.as_ref()?.heads.get(name) {
             Some(head) => &head.version,
             None => &self.databases.by_name.get(name)?.committed,
         };
         if allowed_by.get() != Some(leases.number()) {
-            match has_other_holder(&self.databases.vfs, leases, fence) {
+            match has_other_holder(&self.databases.vfs, leases, fences) {
                 Ok(false) => allowed_by.set(Some(leases.number())),
                 Ok(true) => return Some(&DEPOSED),
                 Err(_) => return Some(&UNREADABLE),
@@ -67,7 +70,7 @@ impl Replica {
     }
 }
 
-fn has_other_holder(vfs: &Arc<Vfs>, leases: &Version, fence: &Fence) -> Result<bool, Error> {
+fn has_other_holder(vfs: &Arc<Vfs>, leases: &Version, fences: &[Fence]) -> Result<bool, Error> {
     // With a budget, SQLite would fail at a page that has been spilled to disk.
     let pages = (1..=LOADED_PAGES_MAX.min(leases.page_count())).map(PageNo);
     for page in pages.filter_map(|no| leases.try_read(DATABASE.as_bytes(), no).ok()?) {
@@ -82,7 +85,13 @@ fn has_other_holder(vfs: &Arc<Vfs>, leases: &Version, fence: &Fence) -> Result<b
         Err(error) if error.code == ERROR => return Ok(false),
         prepared => prepared?.stmt.expect("the text holds a statement"),
     };
-    query.bind(1, BindRef::Text(&fence.lease))?;
-    query.bind(2, BindRef::Text(&fence.holder))?;
-    Ok(matches!(query.step()?, Step::Row))
+    for fence in fences {
+        query.bind(1, BindRef::Text(&fence.lease))?;
+        query.bind(2, BindRef::Text(&fence.holder))?;
+        if matches!(query.step()?, Step::Row) {
+            return Ok(true);
+        }
+        query.reset();
+    }
+    Ok(false)
 }

@@ -312,13 +312,13 @@ impl Replica {
                     total,
                     pages,
                     next,
-                    fence,
+                    fences,
                 },
                 Some(name),
             ) => {
                 if let Some(session) = conn.pages() {
                     (session.pins_commit, session.next_id) = (pins, next);
-                    session.fence.set(fence);
+                    session.fence.set(fences);
                 }
                 if let Some(head) = self.add_pages(conn, &name, &pages) {
                     self.commit_pages(conn, &name, &head, (base, page_count, total));
