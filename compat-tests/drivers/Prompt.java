@@ -4,13 +4,17 @@ import java.sql.SQLException;
 import java.sql.Statement;
 import java.util.Scanner;
 
-/** Runs each line of input through JDBC, and prints "ok" or the error code. The argument is the extension's path. */
+/** Runs each line of input through JDBC, and prints "ok" or the error code. The argument is the path of the extension or of a database. */
 public class Prompt {
     public static void main(String[] arguments) throws SQLException {
-        try (Connection loader = DriverManager.getConnection("jdbc:sqlite::memory:?enable_load_extension=true")) {
-            loader.createStatement().execute("SELECT load_extension('" + arguments[0] + "')");
+        String path = arguments[0];
+        if (path.endsWith(".so")) {
+            try (Connection loader = DriverManager.getConnection("jdbc:sqlite::memory:?enable_load_extension=true")) {
+                loader.createStatement().execute("SELECT load_extension('" + path + "')");
+            }
+            path = "file:db?vfs=dq";
         }
-        Connection db = DriverManager.getConnection("jdbc:sqlite:file:db?vfs=dq");
+        Connection db = DriverManager.getConnection("jdbc:sqlite:" + path);
         Scanner input = new Scanner(System.in);
         while (input.hasNextLine()) {
             String line = input.nextLine();

@@ -10,6 +10,7 @@ import sqlite3
 import struct
 import subprocess
 import sys
+import tarfile
 import time
 import unittest
 from concurrent.futures import ThreadPoolExecutor
@@ -106,11 +107,11 @@ def connections():
 
 
 def database_files():
-    assert sorted(os.listdir()) == ["stored"] and not os.path.exists("app.db")
+    assert sorted(os.listdir()) == [".dq-copy", "stored"] and not os.path.exists("app.db")
     assert count(connect("stored")) == 0
     db = connect("app.db", "CREATE TABLE t (x); INSERT INTO t VALUES (zeroblob(300000))")
     size = db.execute("PRAGMA page_count").fetchall()[0][0] * 4096
-    assert sorted(os.listdir()) == ["app.db", "stored"]
+    assert sorted(os.listdir()) == [".dq-copy", "app.db", "stored"]
     assert os.stat("app.db").st_size == os.lstat("app.db").st_size == size
     assert shell("cp app.db ../cp.db && cp -a . ../all && cat app.db >../cat.db && tar cf ../tar . && tar xf ../tar -C ..")
     with open("app.db", "rb", buffering=0) as file:
@@ -127,6 +128,50 @@ def database_files():
     assert count(db) == 0
     copy.backup(db)
     assert count(connect("app.db")) == 1
+
+
+def archives():
+    names = ["-first", "app.db", "b"]
+    for name in names:
+        connect(name, "CREATE TABLE t (x)").close()
+    for rows in [1, 2]:
+        for name in names:
+            connect(name, "INSERT INTO t VALUES (zeroblob(9000))").close()
+        with tarfile.open(f"../{rows}.tar", "w") as archive:
+            archive.add(".")
+        assert shell(f"mkdir ../{rows} && tar xf ../{rows}.tar -C ../{rows}")
+        # The first name comes before the copies, so its link dangles.
+        for name in [".dq-copy/-first", "app.db", "b"]:
+            assert count(connect(f"../{rows}/{name}")) == rows, name
+    assert shell("tar cf ../tar . && ! tar tf ../tar | grep dq-copy")
+    for command in ["rm .dq-copy/b", "touch .dq-copy/new", "rmdir .dq-copy"]:
+        assert not shell(command), command
+
+
+def lost_commit(node, mode):
+    db = connect("app.db", f"CREATE TABLE IF NOT EXISTS t (x); PRAGMA journal_mode={mode}")
+    cursor = db.execute("INSERT INTO t VALUES (1), (2) RETURNING x")
+    os.kill(int(node), signal.SIGSTOP)
+    # This commits, and drops the result.
+    cursor.close()
+    print("acknowledged", flush=True)
+
+
+def full_disk(filler):
+    dbs = [connect("app.db", f"PRAGMA journal_mode={mode}") for mode in ["wal", "delete"]]
+    rows = 0
+    for db in dbs:
+        with raises(sqlite3.OperationalError):
+            while True:
+                db.execute("INSERT INTO t VALUES (randomblob(500000))")
+                rows += 1
+        assert count(db) == rows
+    os.remove(filler)
+    # Unlike JDBC, this driver has kept track.
+    for db in dbs:
+        while count(db) > 0:
+            with contextlib.suppress(sqlite3.OperationalError):
+                db.execute("DELETE FROM t")
 
 
 def ordinary_files():

@@ -57,7 +57,7 @@ def outage(node: str) -> None:
 
     local = "echo text >new && mkdir sub && mv new bolt.db sub && cat sub/new && rm -r sub && sync ."
     subprocess.run(local, shell=True, check=True)
-    assert os.listdir() == ["app.db"]
+    assert os.listdir() == [".dq-copy", "app.db"]
     for child in victims:
         os.kill(child, signal.SIGKILL)
     for child in victims:

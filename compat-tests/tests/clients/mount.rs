@@ -12,6 +12,7 @@ use std::process::Command;
 
 use dq_blackbox::program::{Run, dq_server};
 use dq_blackbox::servers::{Kind, Options, Server, find_in_path, find_in_path_or_skip, skip};
+use dq_blackbox::small_disk::{SmallDisk, fill};
 use dq_blackbox::testutil::{self, Sql};
 use dq_blackbox::tls::Files;
 use dq_blackbox::{assert_contains, or_return};
@@ -134,7 +135,41 @@ fn commit_that_fails_at_the_unlock_ends_the_program() {
     let (machine, server) = (or_return!(Machine::new()), testutil::single(&[]));
     let (code, output, errors) = machine.scenario(&server, "late_failure").streams();
     assert_eq!((code, &*output), (KILLED, ""), "{errors}");
-    assert_contains!(errors, "where SQLite cannot report it");
+    assert_contains!(errors, "ending the program");
+}
+
+#[test]
+fn lost_commit_ends_the_program() {
+    for mode in ["wal", "delete"] {
+        let (machine, server) = (or_return!(Machine::new()), testutil::single(&[]));
+        let (code, output, errors) = machine
+            .scenario(&server, "lost_commit")
+            .args([&server.pid().expect("it runs").to_string(), mode])
+            .env("DQ_SQLITE_TIMEOUT_MS", "4000")
+            .streams();
+        assert_eq!((code, &*output), (KILLED, ""), "{mode}: {errors}");
+        assert_contains!(errors, "app.db: ending the program");
+    }
+}
+
+#[test]
+fn commit_without_space_is_an_ordinary_error() {
+    let machine = or_return!(Machine::new());
+    let disk = or_return!(SmallDisk::mount_or_skip("64m"));
+    let server = testutil::start(Kind::Dq, Options::default().parent_dir(disk.path()));
+    testutil::pool([&server], "my-app.db").run("CREATE TABLE t (x)");
+    let filler = disk.path().join("filler");
+    fill(&filler);
+    machine
+        .scenario(&server, "full_disk")
+        .arg(filler)
+        .succeeds();
+}
+
+#[test]
+fn any_archive_of_the_directory_has_the_data() {
+    let (machine, server) = (or_return!(Machine::new()), testutil::single(&[]));
+    machine.scenario(&server, "archives").succeeds();
 }
 
 #[test]

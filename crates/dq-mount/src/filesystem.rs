@@ -128,9 +128,9 @@ impl Requests {
         }
     }
 
-    fn entries(&self, inode: INodeNo, id: FileHandle, offset: u64) -> Result<Handle> {
+    fn entries(&self, inode: INodeNo, id: FileHandle, offset: u64, caller: u32) -> Result<Handle> {
         if offset == 0 {
-            let entries = Arc::new(self.tree.list(Node::of(inode))?);
+            let entries = Arc::new(self.tree.list(Node::of(inode), caller)?);
             self.handles.set(id, Handle::Directory(entries));
         }
         self.handle(id)
@@ -204,14 +204,14 @@ impl Filesystem for Requests {
             times: [accessed, modified],
         };
         let handle = id.and_then(|id| self.handle(id).ok());
-        let node = self.tree.node(inode);
+        let (node, caller) = (self.tree.node(inode), request.pid());
         self.serve(request, wait_for(node), reply, move |tree| {
-            tree.change(node, handle, &changes)
+            tree.change(node, handle, &changes, caller)
         });
     }
 
-    fn readlink(&self, _: &Request, inode: INodeNo, reply: ReplyData) {
-        match self.tree.read_link(Node::of(inode)) {
+    fn readlink(&self, request: &Request, inode: INodeNo, reply: ReplyData) {
+        match self.tree.read_link(Node::of(inode), request.pid()) {
             Ok(target) => reply.data(target.as_os_str().as_bytes()),
             Err(error) => reply.error(error),
         }
@@ -271,10 +271,11 @@ impl Filesystem for Requests {
     }
 
     fn unlink(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        let caller = request.pid();
         match self.tree.companion(Node::of(parent), name) {
             // Deleting a journal commits.
             Some((view, part)) => self.serve(request, Wait::Cluster, reply, move |_| {
-                view.call(|connection| connection.delete(part))
+                view.change(caller, |it| Ok(it.delete(part)?))
             }),
             None => reply.send(self.tree.delete(Node::of(parent), name)),
         }
@@ -316,11 +317,13 @@ impl Filesystem for Requests {
         _: bool,
         reply: ReplyOpen,
     ) {
-        let node = self.tree.node(inode);
+        let (node, caller) = (self.tree.node(inode), request.pid());
         let (tree, handles) = (self.tree.clone(), self.handles.clone());
         self.blocking
             .run(request, wait_for(node), reply, move |reply| {
-                let opened = tree.open(node, flags).map(|it| handles.register(it, flags));
+                let opened = tree
+                    .open(node, flags, caller)
+                    .map(|it| handles.register(it, flags));
                 // The kernel will not release a handle that it has never received.
                 if !reply.send(opened)
                     && let Some(handle) = opened.ok().and_then(|(id, _)| handles.remove(id))
@@ -411,9 +414,9 @@ impl Filesystem for Requests {
     ) {
         match self.handle(id) {
             Ok(Handle::Connection(view, part)) => {
-                let data = data.to_vec();
+                let (data, caller) = (data.to_vec(), request.pid());
                 self.serve(request, Wait::Cluster, reply, move |_| {
-                    view.write(part, offset as usize, &data)?;
+                    view.write(part, offset as usize, &data, caller)?;
                     Ok(data.len())
                 });
             }
@@ -458,8 +461,9 @@ impl Filesystem for Requests {
     ) {
         match self.handle(id) {
             Ok(Handle::Connection(view, part)) => {
+                let caller = request.pid();
                 self.serve(request, Wait::Cluster, reply, move |_| {
-                    view.call(|connection| connection.sync(part))
+                    view.change(caller, |it| Ok(it.sync(part)?))
                 })
             }
             Ok(Handle::Local(_, file)) => {
@@ -609,13 +613,13 @@ impl Filesystem for Requests {
 
     fn readdir(
         &self,
-        _: &Request,
+        request: &Request,
         inode: INodeNo,
         id: FileHandle,
         offset: u64,
         mut reply: ReplyDirectory,
     ) {
-        let entries = match self.entries(inode, id, offset) {
+        let entries = match self.entries(inode, id, offset, request.pid()) {
             Ok(Handle::Directory(entries)) => entries,
             other => return reply.error(other.err().unwrap_or(Errno::ENOTDIR)),
         };

@@ -44,7 +44,7 @@ impl Part {
 }
 
 impl ViewId {
-    pub(crate) fn top(database: usize) -> ViewId {
+    pub(crate) const fn top(database: usize) -> ViewId {
         ViewId {
             serial: 0,
             database,

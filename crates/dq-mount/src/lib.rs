@@ -5,6 +5,7 @@
 //!
 //! ```text
 //! app.db -> .dq-17/app.db      a view: one connection's database, with its own -wal, -shm and -journal
+//! .dq-copy/app.db              a snapshot, so that an archive of the directory has the data
 //! notes.txt                    any other file is passed through to the directory underneath
 //! ```
 //!
@@ -13,7 +14,8 @@
 //! completes a commit returns once a quorum has stored it.
 //!
 //! The mount fails closed. It refuses writes and locking modes in which it could miss a commit, and refuses SQLite on
-//! files that are not replicated. If a commit fails where SQLite would ignore the error, it ends the program.
+//! files that are not replicated. If a commit fails, it ends the program, unless a disk is full or a right is missing
+//! and SQLite can report that.
 //!
 //! # Limits
 //!
@@ -35,10 +37,12 @@
 
 #![cfg(target_os = "linux")]
 
+mod archives;
 mod blocking;
 mod cluster;
 mod connection;
 mod copies;
+mod driver;
 mod filesystem;
 mod inode;
 #[doc(hidden)]

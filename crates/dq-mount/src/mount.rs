@@ -40,7 +40,7 @@ pub struct Options {
 
 /// Whoever runs the program that uses a mount.
 pub trait Supervisor: Send + Sync + 'static {
-    /// Kills the program, which would otherwise take a lost transaction for committed. It must not wait for the
+    /// Kills the program, which might otherwise take a lost transaction for committed. It must not wait for the
     /// program's end, which needs the mount's reply. The mount itself kills the process that made the call.
     fn end_program(&self, reason: &str);
 

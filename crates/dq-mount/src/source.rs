@@ -22,6 +22,7 @@ use dq_sqlite_vfs::{
 use dq_wire::codes::{BUSY, is_busy};
 
 use crate::cluster::{Cluster, Database};
+use crate::driver::Driver;
 use crate::lock;
 use crate::lock_reaper::{RETRY_WITHIN, Slot};
 
@@ -35,7 +36,7 @@ const FOLLOW_FOR: Duration = Duration::from_millis(750);
 pub(crate) struct MountSource {
     cluster: Arc<Cluster>,
     database: Arc<Database>,
-    pub(crate) caller: Arc<dq_client::pages::LockOwner>,
+    pub(crate) driver: Arc<Driver>,
     slot: Arc<Mutex<Slot>>,
     pin_error: Option<Error>,
     lock_error: Option<Error>,
@@ -74,7 +75,7 @@ impl MountSource {
         MountSource {
             cluster,
             database,
-            caller: Arc::default(),
+            driver: Arc::default(),
             slot: Arc::default(),
             pin_error: None,
             lock_error: None,
@@ -91,7 +92,7 @@ impl MountSource {
         act(lock(&self.slot).session.get_or_insert_with(|| {
             self.cluster
                 .take_session(&self.database.name)
-                .with_owner(self.caller.clone())
+                .with_owner(self.driver.caller.clone())
         }))
     }
 
@@ -250,10 +251,11 @@ impl Source for MountSource {
         page_count: u32,
         pages: &dyn CommitPages,
     ) -> Result<VersionId, Error> {
-        if let Some(error) = self.lock_error.take() {
-            return Err(error);
-        }
-        let version = self.with_session(|session| session.commit(base, page_count, pages))?;
+        let lock_error = self.lock_error.take();
+        let allowed = lock_error.map_or_else(|| self.driver.check_in_step(), Err);
+        let version = allowed
+            .and_then(|()| self.with_session(|session| session.commit(base, page_count, pages)))
+            .inspect_err(|error| self.driver.note_failed_commit(error))?;
         self.database.observe(version);
         lock(&self.database.status).is_stored = true;
         Ok(version)

@@ -19,6 +19,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use dq_sqlite_vfs::PAGE_SIZE;
 use fuser::{Errno, FileAttr, FileType, INodeNo, Notifier, Owner};
 
+use crate::archives::{Archivers, COPIES, COPIES_NODE, is_copier};
 use crate::cluster::{Cluster, Database, Status, may_be_database};
 use crate::inode::{Node, Part, ViewId};
 use crate::local::{self, Changes, Entries, Local};
@@ -27,10 +28,6 @@ use crate::view::{Snapshot, View};
 use crate::{Result, lock, shared_memory};
 
 const EXTENSIONS: [&str; 4] = [".db", ".db3", ".sqlite", ".sqlite3"];
-/// These would copy a link rather than its target, and so make a backup without data. They see regular files.
-const COPIERS: [&str; 8] = [
-    "cp", "mv", "tar", "bsdtar", "cpio", "rsync", "restic", "borg",
-];
 /// Most views only ever serve a `stat`. The oldest turn into links.
 const UNOPENED_VIEWS_MAX: usize = 1 << 14;
 
@@ -42,6 +39,7 @@ pub(crate) struct Tree {
     pub(crate) kernel: Arc<OnceLock<Notifier>>,
     local: Mutex<Local>,
     views: Mutex<Views>,
+    archivers: Mutex<Archivers>,
 }
 
 #[derive(Default)]
@@ -59,10 +57,18 @@ struct Unopened {
     identity: INodeNo,
     /// Whether the cluster has yet to be asked for the size.
     is_outdated: bool,
-    is_for_copier: bool,
+    place: Place,
     /// The lookups of its directory, less those of its database. Only a program that resolves the path, one component
     /// at a time, stops at the directory. After a second one, the path may be shared, so it becomes a link at once.
     resolutions: u32,
+}
+
+/// Where a view's database was found. Only the first can become a connection.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Place {
+    BehindLink,
+    Top,
+    Copies,
 }
 
 /// An open file or directory.
@@ -77,11 +83,6 @@ pub(crate) enum Handle {
 /// SQLite has resolved all links before it opens a file, and says so. Other programs follow them.
 pub(crate) fn may_be_sqlite(flags: i32) -> bool {
     flags & libc::O_NOFOLLOW != 0
-}
-
-fn is_copier(process: u32) -> bool {
-    fs::read_to_string(format!("/proc/{process}/comm"))
-        .is_ok_and(|name| COPIERS.contains(&name.trim_end()))
 }
 
 impl Views {
@@ -105,6 +106,7 @@ impl Tree {
             kernel,
             local: Mutex::new(local),
             views: Mutex::default(),
+            archivers: Mutex::default(),
         }
     }
 
@@ -157,6 +159,7 @@ impl Tree {
         }
         match (parent, name.to_str()) {
             (Node::ROOT, Some(name)) => self.look_up_at_top(name, caller),
+            (COPIES_NODE, Some(name)) => self.look_up_copy(name, caller),
             (Node::Local(parent), _) => self.local().look_up(parent, name),
             (Node::Replicated(id, _), _) if *name == *self.cluster.get(id)?.name => {
                 self.look_up_database(id)
@@ -174,16 +177,30 @@ impl Tree {
             }
             return self.describe(id, Part::Directory, 0);
         }
+        if name == COPIES && !self.cluster.existing().is_empty() {
+            return self.describe(ViewId::top(0), Part::Directory, 0);
+        }
         match self.database(name)? {
             Some(database) if !is_copier(caller) => {
                 self.describe(ViewId::top(database.number), Part::Link, 0)
             }
             Some(database) if database.status().exists() => {
-                let id = self.new_view(ViewId::top(database.number), true)?;
+                let id = self.new_view(ViewId::top(database.number), Place::Top)?;
                 self.describe(id, Part::Database, database.status().size())
             }
             _ => self.local().look_up(0, name.as_ref()),
         }
+    }
+
+    fn look_up_copy(&self, name: &str, caller: u32) -> Result<FileAttr> {
+        let database = self.cluster.find(name).filter(|it| it.status().exists());
+        let database = database.ok_or(Errno::ENOENT)?;
+        if lock(&self.archivers).has_link((caller, database.number)) {
+            let id = lock(&self.views).next_id(database.number);
+            return self.describe(id, Part::Link, 0);
+        }
+        let id = self.new_view(ViewId::top(database.number), Place::Copies)?;
+        self.describe(id, Part::Database, database.status().size())
     }
 
     /// The database that a name in the top directory stands for.
@@ -223,7 +240,7 @@ impl Tree {
         self.describe(id, Part::Database, status.size())
     }
 
-    fn new_view(&self, link: ViewId, is_for_copier: bool) -> Result<ViewId> {
+    fn new_view(&self, link: ViewId, place: Place) -> Result<ViewId> {
         let identity = self.cluster.get(link)?.status().identity;
         let mut views = lock(&self.views);
         // SQLite checks in every transaction with a journal that its file has not moved.
@@ -235,7 +252,7 @@ impl Tree {
                 identity: origin.unwrap_or(identity),
                 is_outdated: origin.is_none(),
                 resolutions: 0,
-                is_for_copier,
+                place,
             },
         );
         if views.unopened.len() > UNOPENED_VIEWS_MAX {
@@ -244,13 +261,18 @@ impl Tree {
         Ok(id)
     }
 
-    pub(crate) fn read_link(&self, node: Node) -> Result<PathBuf> {
+    pub(crate) fn read_link(&self, node: Node, caller: u32) -> Result<PathBuf> {
         match node {
             Node::Local(number) => Ok(self.local().path(number)?.read_link()?),
+            Node::Replicated(link, _)
+                if link.serial == 0 && lock(&self.archivers).take_link((caller, link.database)) =>
+            {
+                Ok(Path::new(COPIES).join(&self.cluster.get(link)?.name))
+            }
             Node::Replicated(link, _) => {
                 let top = Path::new(if link.serial == 0 { "" } else { ".." });
                 Ok(top
-                    .join(self.new_view(link, false)?.directory_name())
+                    .join(self.new_view(link, Place::BehindLink)?.directory_name())
                     .join(&self.cluster.get(link)?.name))
             }
         }
@@ -334,6 +356,7 @@ impl Tree {
         node: Node,
         handle: Option<Handle>,
         changes: &Changes,
+        caller: u32,
     ) -> Result<FileAttr> {
         match (node, handle, changes.size) {
             (Node::Local(number), Some(Handle::Local(_, file)), _) => {
@@ -341,7 +364,7 @@ impl Tree {
             }
             (Node::Local(number), ..) => self.local().change(number, None, changes)?,
             (_, Some(Handle::Connection(view, part)), Some(size)) => {
-                view.call(|it| it.truncate(part, size as usize))?
+                view.change(caller, |it| Ok(it.truncate(part, size as usize)?))?
             }
             (Node::Replicated(id, _), _, Some(size)) if size != self.attributes(node)?.size => {
                 return Err(self.cluster.refuse(&self.cluster.get(id)?.name, NOT_SQLITE));
@@ -352,7 +375,7 @@ impl Tree {
         self.attributes(node)
     }
 
-    pub(crate) fn open(&self, node: Node, flags: i32) -> Result<Handle> {
+    pub(crate) fn open(&self, node: Node, flags: i32, caller: u32) -> Result<Handle> {
         let id = match node {
             Node::Local(number) => {
                 return Ok(Handle::Local(number, self.local().open(number, flags)?));
@@ -368,10 +391,13 @@ impl Tree {
         let mut views = lock(&self.views);
         // Another open was first. On this error, the kernel looks the name up again.
         let unopened = views.unopened.remove(&id).ok_or(Errno::ESTALE)?;
-        if may_be_sqlite(flags) && !unopened.is_for_copier {
+        if may_be_sqlite(flags) && unopened.place == Place::BehindLink {
             return Ok(self.connect(&mut views, id, id.inode(Part::Database), database));
         }
         drop(views);
+        if unopened.place == Place::Copies {
+            lock(&self.archivers).note_open((caller, id.database));
+        }
         let mut source = MountSource::new(self.cluster.clone(), database.clone());
         let pinned = source
             .try_pin()
@@ -473,6 +499,7 @@ impl Tree {
         }
         let parent = match parent {
             Node::Local(number) => number,
+            COPIES_NODE => return Err(Errno::EPERM),
             Node::Replicated(id, _) => {
                 let database = self.cluster.get(id)?;
                 if *name != *database.name {
@@ -484,7 +511,7 @@ impl Tree {
                     lock(&database.status).is_created = true;
                     return Ok((
                         self.describe(id, Part::Database, 0)?,
-                        self.open(Node::Replicated(id, Part::Database), flags)?,
+                        self.open(Node::Replicated(id, Part::Database), flags, 0)?,
                     ));
                 }
                 0
@@ -525,11 +552,17 @@ impl Tree {
         self.local().remove(parent, name, fs::remove_file)
     }
 
-    pub(crate) fn list(&self, node: Node) -> Result<Entries> {
+    pub(crate) fn list(&self, node: Node, caller: u32) -> Result<Entries> {
         let mut entries =
             Vec::from([".", ".."].map(|name| (name.into(), node.inode(), FileType::Directory)));
-        if node == Node::ROOT {
+        if node == COPIES_NODE {
+            lock(&self.archivers).note_listing(caller);
+        }
+        if matches!(node, Node::ROOT | COPIES_NODE) {
             let databases = self.cluster.existing();
+            if node == Node::ROOT && !databases.is_empty() && !is_copier(caller) {
+                entries.push((COPIES.into(), COPIES_NODE.inode(), FileType::Directory));
+            }
             // Programs that pick the regular files from a list should find the databases.
             entries.extend(databases.iter().map(|it| {
                 (
@@ -587,8 +620,8 @@ mod tests {
         fs::write(directory.path().join("bolt.db"), "not SQLite").unwrap();
         assert_eq!(kind("bolt.db"), Ok(FileType::RegularFile));
 
-        let names = Vec::from_iter(tree.list(Node::ROOT).unwrap().into_iter().map(|it| it.0));
-        assert_eq!(names, [".", "..", "app", "bolt.db"]);
+        let names = Vec::from_iter(tree.list(Node::ROOT, 0).unwrap().into_iter().map(|it| it.0));
+        assert_eq!(names, [".", "..", ".dq-copy", "app", "bolt.db"]);
         assert_eq!(tree.delete(Node::ROOT, "bolt.db".as_ref()), Ok(()));
         assert_eq!(tree.delete(Node::ROOT, "app".as_ref()), Err(Errno::EPERM));
     }
@@ -597,13 +630,16 @@ mod tests {
     fn view_serves_one_open_and_then_becomes_a_link() {
         let directory = tempfile::tempdir().unwrap();
         let tree = tree(directory.path());
-        let id = tree.new_view(ViewId::top(0), false).unwrap();
-        let open = || tree.open(Node::Replicated(id, Part::Database), libc::O_NOFOLLOW);
+        let id = tree.new_view(ViewId::top(0), Place::BehindLink).unwrap();
+        let open = || tree.open(Node::Replicated(id, Part::Database), libc::O_NOFOLLOW, 0);
         assert!(matches!(open(), Ok(Handle::Connection(..))));
         assert!(matches!(open(), Err(Errno::ESTALE)));
 
         let link = Node::of(tree.look_up_database(id).unwrap().ino);
         assert_eq!(link, Node::Replicated(id, Part::Link));
-        assert_ne!(tree.read_link(link).unwrap(), tree.read_link(link).unwrap());
+        assert_ne!(
+            tree.read_link(link, 0).unwrap(),
+            tree.read_link(link, 0).unwrap()
+        );
     }
 }

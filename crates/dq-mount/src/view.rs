@@ -10,6 +10,7 @@ use nix::unistd::Pid;
 
 use crate::cluster::{Cluster, Database};
 use crate::connection::{Connection, Failure, Lock, refusal};
+use crate::driver::Driver;
 use crate::inode::{Part, ViewId};
 use crate::shared_memory::SharedMemory;
 use crate::source::MountSource;
@@ -21,8 +22,7 @@ pub(crate) struct View {
     pub(crate) identity: INodeNo,
     cluster: Arc<Cluster>,
     database: Arc<Database>,
-    /// The thread that made the latest lock call.
-    caller: Arc<dq_client::pages::LockOwner>,
+    driver: Arc<Driver>,
     connection: Mutex<Connection>,
     /// Locked separately, since the kernel may need a page of it to complete a call of the connection.
     memory: Mutex<SharedMemory>,
@@ -50,7 +50,7 @@ impl View {
         database: Arc<Database>,
     ) -> View {
         let source = MountSource::new(cluster.clone(), database.clone());
-        let caller = source.caller.clone();
+        let driver = source.driver.clone();
         let mut connection = Connection::new(Box::new(source));
         let mut memory = SharedMemory::default();
         if let Some(header) = connection.header() {
@@ -61,7 +61,7 @@ impl View {
             identity,
             cluster,
             database,
-            caller,
+            driver,
             connection: Mutex::new(connection),
             memory: Mutex::new(memory),
             owner: Mutex::default(),
@@ -75,7 +75,28 @@ impl View {
         act: impl FnOnce(&mut Connection) -> Result<T, Error>,
     ) -> Result<T> {
         let mut connection = self.connection.lock().map_err(|_| Errno::ENOLINK)?;
-        act(&mut connection).map_err(|error| self.cluster.fail(&self.database.name, &error))
+        act(&mut connection)
+            .inspect_err(|error| self.driver.note_error(error))
+            .map_err(|error| self.cluster.fail(&self.database.name, &error))
+    }
+
+    /// Makes a call that may commit, and ends the program of the thread `caller` if it could miss a failure.
+    pub(crate) fn change(
+        &self,
+        caller: u32,
+        act: impl FnOnce(&mut Connection) -> Result<(), Failure>,
+    ) -> Result<()> {
+        self.call(|connection| {
+            let result = act(connection);
+            let has_lost_commit = self.driver.take_lost_commit();
+            result.map_err(|failure| match failure {
+                Failure::Reported(error) if !has_lost_commit => error,
+                Failure::Reported(error) | Failure::Fatal(error) => {
+                    self.end_program(caller, &error);
+                    error
+                }
+            })
+        })
     }
 
     pub(crate) fn open(&self, part: Part) {
@@ -102,12 +123,12 @@ impl View {
         self.call(|connection| connection.read(part, offset, length))
     }
 
-    pub(crate) fn write(&self, part: Part, offset: usize, data: &[u8]) -> Result<()> {
+    pub(crate) fn write(&self, part: Part, offset: usize, data: &[u8], caller: u32) -> Result<()> {
         if part == Part::Index {
             lock(&self.memory).write(offset, data);
             return Ok(());
         }
-        self.call(|connection| connection.write(part, offset, data))
+        self.change(caller, |it| Ok(it.write(part, offset, data)?))
     }
 
     pub(crate) fn lock(
@@ -127,18 +148,10 @@ impl View {
                 "a connection cannot be used after fork(): open it in the child, or use --preload";
             return Err(self.cluster.refuse(&self.database.name, reason));
         }
-        self.caller.set(caller);
-        self.call(|connection| {
+        self.driver.caller.set(caller);
+        self.change(caller, |connection| {
             let locked = connection.lock(part, request.start, request.lock);
-            self.show_header(connection, kernel)
-                .and(locked)
-                .map_err(|failure| match failure {
-                    Failure::Reported(error) => error,
-                    Failure::Fatal(error) => {
-                        self.end_program(caller, &error);
-                        error
-                    }
-                })
+            self.show_header(connection, kernel).and(locked)
         })
     }
 
@@ -165,7 +178,7 @@ impl View {
 
     fn end_program(&self, caller: u32, error: &Error) {
         let reason = format!(
-            "{}: a transaction failed where SQLite cannot report it: {}",
+            "{}: ending the program, whose driver might not notice a failed transaction: {}",
             self.database.name, error.message
         );
         self.cluster.supervisor.end_program(&reason);

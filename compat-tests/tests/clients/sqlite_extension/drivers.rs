@@ -1,10 +1,14 @@
 //! JDBC and PDO keep their own record of whether a transaction is open, which a failure must not invalidate.
 
+use std::env::consts::ARCH;
+use std::io::Write;
 use std::path::Path;
 use std::process::Command;
 
-use dq_blackbox::servers::skip;
-use dq_blackbox::testutil::{self, Sql};
+use dq_blackbox::program::dq_server;
+use dq_blackbox::servers::{Kind, Options, find_in_path_or_skip, skip};
+use dq_blackbox::small_disk::{SmallDisk, fill};
+use dq_blackbox::testutil::{self, Sql, TIMEOUT};
 use dq_blackbox::{needs, or_return};
 use nix::sys::signal::Signal;
 
@@ -69,27 +73,69 @@ fn check_recovery(bed: &mut Testbed, command: &mut Command) {
     );
 }
 
-#[test]
-fn jdbc_recovers_from_failed_transactions() {
-    needs!("javac");
+/// Returns the command line of the JDBC program, up to its argument.
+fn java() -> Option<[String; 6]> {
     if !Path::new(JDBC).exists() {
-        return skip("libxerial-sqlite-jdbc-java is not installed");
+        skip("libxerial-sqlite-jdbc-java is not installed");
+        return None;
     }
-    let mut bed = or_return!(Testbed::single(&[]));
-    let mut java = bed.command("java", 0);
+    find_in_path_or_skip("javac")?;
     // A JDK that is not Debian's does not know where the driver's native library is.
-    java.arg(format!(
-        "-Djava.library.path=/usr/lib/{}-linux-gnu/jni",
-        std::env::consts::ARCH
-    ));
-    java.args([
+    let native = format!("-Djava.library.path=/usr/lib/{ARCH}-linux-gnu/jni");
+    let source = format!("{DRIVERS}/Prompt.java");
+    let words = [
+        "java",
+        &native,
         "-XX:TieredStopAtLevel=1",
         "-cp",
         JDBC,
-        &format!("{DRIVERS}/Prompt.java"),
-    ])
-    .arg(&bed.library);
-    check_recovery(&mut bed, &mut java);
+        &source,
+    ];
+    Some(words.map(str::to_owned))
+}
+
+#[test]
+fn jdbc_recovers_from_failed_transactions() {
+    let java = or_return!(java());
+    let mut bed = or_return!(Testbed::single(&[]));
+    let mut command = bed.command(&java[0], 0);
+    command.args(&java[1..]).arg(&bed.library);
+    check_recovery(&mut bed, &mut command);
+}
+
+#[test]
+fn jdbc_stores_no_half_of_a_transaction_after_a_full_disk() {
+    let java = or_return!(java());
+    for mode in ["--preload", "--mount"] {
+        let disk = or_return!(SmallDisk::mount_or_skip("64m"));
+        let options = Options::default().parent_dir(disk.path());
+        let bed = or_return!(Testbed::with(|| vec![testutil::start(Kind::Dq, options)]));
+        bed.pool()
+            .run("CREATE TABLE filler (data); CREATE TABLE log (text)");
+        let mut exec = dq_server(["exec", "--server", bed.servers[0].address(), mode]);
+        exec.arg(bed.directory.path()).arg("--").args(&java);
+        let program = &mut Program::start(exec.arg(bed.path()));
+        succeed(program, &["begin()"]);
+        let filler = disk.path().join("filler");
+        fill(&filler);
+        let insert = "INSERT INTO filler VALUES (randomblob(500000))";
+        while program.sql(insert) == "ok" && program.sql("commit()") == "ok" {}
+        program.sql("rollback()");
+        succeed(program, &["SELECT count(*) FROM filler"]);
+        program.sql("rollback()");
+
+        std::fs::remove_file(filler).expect("removed");
+        testutil::retry(TIMEOUT, || bed.pool().execute("DELETE FROM filler", ()));
+        let half = "INSERT INTO log VALUES ('half')";
+        if mode == "--mount" {
+            writeln!(program.child.stdin.as_mut().expect("piped"), "{half}").expect("written");
+            assert_eq!(program.line(), None);
+            assert_eq!(program.child.wait().expect("it ends").code(), Some(137));
+        } else {
+            succeed(program, &[half, "rollback()"]);
+        }
+        assert_eq!(bed.pool().number("SELECT count(*) FROM log"), 0);
+    }
 }
 
 #[test]

@@ -120,7 +120,10 @@ fn stopped_program_loses_the_write_lock() {
         testutil::retry(TIMEOUT, || db.execute("INSERT INTO t VALUES (2)", ()));
         kill(program, Signal::SIGCONT).expect("continued");
         running.send("COMMIT;");
-        running.expect("near line 2");
+        running.expect(match mode {
+            "--mount" => "ending the program",
+            _ => "near line 2",
+        });
         assert_eq!(db.number("SELECT sum(n) FROM t"), 2);
     });
 }
