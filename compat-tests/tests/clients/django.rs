@@ -327,12 +327,12 @@ fn djangos_own_tests_pass() {
     command
         .env("PYTHONPATH", dir.path())
         .arg(tests.join("runtests.py"));
-    // Parallel runs clone a database by copying its file, which holds no data.
-    command.args(["--settings=dq_settings", "--noinput", "--parallel=1"]);
+    // A stub can be neither copied, as for parallel runs, nor deleted.
+    command.args(["--settings=dq_settings", "--keepdb", "--parallel=1"]);
     let status = command.args(modules.split_whitespace()).status();
     assert!(status.expect("it starts").success());
 
-    // Django has deleted only the files, so the cluster shows that the tests ran on it.
+    // The cluster shows that the tests ran on it.
     let tables = texts(&servers, "test_default", "SELECT name FROM sqlite_schema");
     assert!(tables.contains("django_content_type"), "{tables:?}");
 }

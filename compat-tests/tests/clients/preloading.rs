@@ -1,4 +1,4 @@
-//! A preloaded program's data is replicated, or the operator is told why not.
+//! A preloaded program's data is replicated, or the program fails.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
@@ -85,26 +85,59 @@ fn refusals_are_explained_on_standard_error() {
     let read = |name| bed.preloaded(&["sqlite3", name, "SELECT n FROM t"]);
     read("db").succeeds();
     read("db").env("DQ_SERVER", "").fails_with("set DQ_SERVER");
-    bed.preloaded(&["cp", "db", "copy"]).succeeds();
+    let path = |name| bed.directory.path().join(name);
+    fs::copy(path("db"), path("copy")).expect("copied");
     read("copy").fails_with("the stub of database \"db\"");
-    bed.preloaded(&["sh", "-c", "sqlite3 new 'CREATE TABLE t (n)' && mv new db"])
+    bed.preloaded(&["sqlite3", "new", "CREATE TABLE t (n)"])
         .succeeds();
+    fs::rename(path("new"), path("db")).expect("renamed");
     read("db").fails_with("the stub of database \"new\"");
     sqlite3(&bed.directory.path().join("old"), "CREATE TABLE t (n)");
     read("old").fails_with("old is an ordinary SQLite file");
 }
 
 #[test]
-fn program_that_bypasses_the_library_is_reported() {
+fn sqlite_that_bypasses_the_library_cannot_write() {
     needs!("sqlite3");
+    let (bed, outside) = (Testbed::new(), TempDir::new().expect("a directory"));
+    let write = |name: &str| bed.preloaded(&["sqlite3", name, "CREATE TABLE u (n)"]);
+    write("file:db?vfs=unix").fails_with("not a database");
+    let path = |name| bed.directory.path().join(name);
+    fs::create_dir(path("sub")).expect("created");
+    sqlite3(&path("sub/logged"), "PRAGMA journal_mode = WAL");
+    for name in ["file:new?vfs=unix", "sub/new", "sub/logged"] {
+        write(name).fails_with("would not be replicated");
+    }
+    for name in ["new", "sub/new", "sub/logged"] {
+        assert_eq!(sqlite3(&path(name), ".tables"), "", "{name}");
+    }
+    write(&format!("{}/new", outside.path().display())).succeeds();
+}
+
+#[test]
+fn stub_cannot_be_backed_up_deleted_or_replaced() {
+    needs!("python3", "tar");
     let bed = Testbed::new();
-    let write = |name| bed.preloaded(&["sqlite3", name, "CREATE TABLE u (n)"]);
-    let bypass = |name| write(name).ends().1;
-    assert_contains!(bypass("file:db?vfs=unix"), "not a database");
-    assert_contains!(
-        bypass("file:new?vfs=unix"),
-        "new is an ordinary SQLite file"
-    );
+    let sh = |script: &str| bed.preloaded(&["sh", "-ec", script]);
+    sh("mkdir sub; echo text >note; ln -s ../db sub/link; test -s db; : >>db").succeeds();
+    for copy in [
+        "cp db copy",
+        "cp sub/link copy",
+        "ln db copy",
+        "sha256sum db",
+        "tar cf sub/all.tar .",
+        "python3 -m tarfile -c sub/all.tar .",
+    ] {
+        sh(copy).fails_with("db, which holds no data");
+    }
+    for change in ["rm db", "mv db copy", "mv note db", "echo >db"] {
+        sh(change).fails_with("db is a replicated database");
+    }
+    // Nothing else is affected, not even an old backup of the stub.
+    let path = |name| bed.directory.path().join(name);
+    fs::copy(path("db"), path("sub/db")).expect("copied");
+    let others = "cat sub/db note >/dev/null; : <>note-journal; rm -r sub note*; ls";
+    assert_eq!(sh(others).succeeds(), "db\n");
 }
 
 #[test]

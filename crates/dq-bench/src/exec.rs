@@ -19,7 +19,9 @@ impl Exec {
     pub(crate) fn start(command: &mut Command, directory: &Path) -> io::Result<Exec> {
         fs::create_dir_all(directory)?;
         let child = command
-            .args(["--", "sh", "-c", "echo; exec cat"])
+            // A program that opens no file would make the benchmark look like a daemon.
+            .args(["--", "sh", "-c", r#"echo; touch "$0/started"; exec cat"#])
+            .arg(directory)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(fs::File::create(directory.with_extension("log"))?)

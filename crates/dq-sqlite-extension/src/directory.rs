@@ -1,27 +1,19 @@
-//! `DQ_SQLITE_DIR`: gives the cluster's databases their stubs before the program looks for them, and reports ordinary
-//! SQLite files among them.
+//! `DQ_SQLITE_DIR`: gives the cluster's databases their stubs before the program looks for them.
 
 use crate::settings::{self, Settings};
 use crate::{remote, stderr};
 use dq_sqlite_vfs::{Error, Parameters, Provider, Source, stubs};
 use dq_wire::codes::CANTOPEN;
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::{Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 /// Every process of a preloaded script waits for this long if the cluster is down, even one without SQLite.
 const LIST_TIMEOUT: Duration = Duration::from_secs(5);
 
-static START: OnceLock<Start> = OnceLock::new();
-
-/// The state of the directory when the program started.
-struct Start {
-    directory: PathBuf,
-    reported: Vec<PathBuf>,
-    /// The databases that had a file, if the cluster could not tell which others exist.
-    known: Option<Vec<String>>,
-}
+/// The databases that had a file when the program started, if the cluster could not tell which others exist.
+static KNOWN: OnceLock<Option<Vec<String>>> = OnceLock::new();
 
 /// The cluster, as seen through the directory.
 pub(crate) struct Databases {
@@ -58,20 +50,13 @@ pub(crate) fn prepare() {
     let Some(directory) = directory.and_then(|path| std::path::absolute(path).ok()) else {
         return;
     };
-    START.get_or_init(|| {
-        // SAFETY: the library is never unloaded.
-        unsafe { libc::atexit(at_exit) };
-        let known = create_stubs(&directory).is_none().then(|| {
+    KNOWN.get_or_init(|| {
+        create_stubs(&directory).is_none().then(|| {
             let files = fs::read_dir(&directory).into_iter().flatten().flatten();
             files
                 .map(|file| settings::prefix() + &file.file_name().to_string_lossy())
                 .collect()
-        });
-        Start {
-            reported: report_ordinary_databases(&directory, &[]),
-            known,
-            directory,
-        }
+        })
     });
 }
 
@@ -103,11 +88,7 @@ pub(crate) fn check_was_visible(database: &str, page_count: u32) -> Result<(), E
     /// The databases that this process has seen empty. Their content came later.
     static NEW: Mutex<Vec<String>> = Mutex::new(Vec::new());
     let has_it = |names: &[String]| names.iter().any(|name| name == database);
-    if START
-        .get()
-        .and_then(|start| start.known.as_deref())
-        .is_none_or(has_it)
-    {
+    if KNOWN.get().and_then(Option::as_deref).is_none_or(has_it) {
         return Ok(());
     }
     let mut new = NEW.lock().unwrap_or_else(PoisonError::into_inner);
@@ -123,18 +104,4 @@ pub(crate) fn check_was_visible(database: &str, page_count: u32) -> Result<(), E
          unavailable: restart the program, or run it with `dq-server exec --preload`, which waits for the cluster"
     );
     Err(Error::new(CANTOPEN, message))
-}
-
-extern "C" fn at_exit() {
-    if let Some(start) = START.get() {
-        report_ordinary_databases(&start.directory, &start.reported);
-    }
-}
-
-fn report_ordinary_databases(directory: &Path, except: &[PathBuf]) -> Vec<PathBuf> {
-    let paths = stubs::ordinary_databases(directory).unwrap_or_default();
-    for path in paths.iter().filter(|path| !except.contains(path)) {
-        stderr::report(&stubs::not_replicated(path));
-    }
-    paths
 }

@@ -20,9 +20,9 @@
 //! $ LD_PRELOAD=/usr/lib/dq/libdq_sqlite.so sqlite3 /srv/dq/notes
 //! ```
 //!
-//! The cluster's databases get their stubs before the program starts. A program that links SQLite statically
-//! bypasses the library, and needs `dq-server exec --mount`. An ordinary SQLite file in the directory is
-//! reported on standard error when a process starts or exits, and so is the reason for a refused open.
+//! The cluster's databases get their stubs before the program starts. The program cannot read, delete or rename a stub.
+//! A SQLite that bypasses the library, such as a static one, cannot create a journal in the directory, and needs
+//! `dq-server exec --mount`. The reason for a refusal goes to standard error.
 //!
 //! # Environment
 //!
@@ -53,6 +53,8 @@
 #[cfg(any(target_arch = "x86_64", target_arch = "aarch64"))]
 mod deep_bind;
 mod directory;
+#[cfg(all(target_os = "linux", target_env = "gnu"))]
+mod files;
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
 mod preload;
 mod process;

@@ -3,7 +3,7 @@
 //! The constructor is too early for that. It would initialize SQLite, after which the application's
 //! `sqlite3_config` fails, and interpreters load SQLite much later.
 
-use crate::{directory, settings, stderr};
+use crate::{directory, files, settings, stderr};
 use dq_wire::codes::CANTOPEN;
 use std::cell::Cell;
 use std::ffi::{CStr, c_char, c_int, c_void};
@@ -33,7 +33,10 @@ extern "C" fn before_main() {
     if std::env::var_os("LD_PRELOAD")
         .is_some_and(|list| list.to_string_lossy().contains("dq_sqlite"))
     {
-        let _ = catch_unwind(directory::prepare);
+        let _ = catch_unwind(|| {
+            files::start();
+            directory::prepare();
+        });
     }
 }
 

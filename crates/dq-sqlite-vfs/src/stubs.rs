@@ -1,8 +1,8 @@
 //! The files that stand in for replicated databases, for programs that check whether their database exists.
 //!
 //! Before the program starts, each database gets a small stub in the directory, which SQLite without the extension refuses to open. If
-//! the cluster does not respond within 5 s, that process cannot use existing databases that had no stub. Deleting a stub deletes no
-//! data, and a copied or renamed one is refused. Django's test runner does both, so it needs `--parallel=1` and leaves its tables behind.
+//! the cluster does not respond within 5 s, that process cannot use existing databases that had no stub. A preloaded program cannot
+//! read, delete or rename a stub. If another process has copied or renamed one, it is refused.
 
 use crate::{Error, codes};
 use dq_client::pages::{PageClient, Reads};
@@ -21,6 +21,14 @@ const NOTICE: &str = "This database is replicated by dq. Open it with libdq_sqli
 
 /// What precedes the name of the database, after the notice.
 const LABEL: &str = "Database: ";
+
+/// The flag with which dq itself reads a stub, and which the preloaded library lets pass. It has no effect on `open`.
+pub const OWN_READ: i32 = libc::O_ASYNC;
+
+/// Returns the size of the stub of a database whose name has this length.
+pub const fn size(name_length: usize) -> usize {
+    NOTICE.len() + LABEL.len() + name_length + 1
+}
 
 /// How the names of dq's own databases begin. They get no files.
 const HIDDEN: &str = ".dq-";
@@ -80,7 +88,7 @@ pub fn create(path: &Path, database: &str) -> io::Result<()> {
 fn hand_over(path: &Path) -> io::Result<()> {
     let directory = path.with_file_name(".").metadata()?;
     // The directory's owner must not gain another file by putting it, or a link to it, in the stub's place.
-    let flags = libc::O_NOFOLLOW | libc::O_NONBLOCK;
+    let flags = libc::O_NOFOLLOW | libc::O_NONBLOCK | OWN_READ;
     let mut file = File::options().read(true).custom_flags(flags).open(path)?;
     let (stub, mut start) = (file.metadata()?, [0; NOTICE.len()]);
     file.read_exact(&mut start)?;
@@ -142,7 +150,7 @@ pub fn ordinary_databases(directory: &Path) -> io::Result<Vec<PathBuf>> {
 }
 
 /// Returns the message about an ordinary SQLite file among the stubs.
-pub fn not_replicated(path: &Path) -> String {
+fn not_replicated(path: &Path) -> String {
     format!(
         "{} is an ordinary SQLite file, which is not replicated: adopt it with `dq-server exec --import`. \
          A program with its own copy of SQLite needs `dq-server exec --mount`",
@@ -155,7 +163,8 @@ fn start_of(path: &Path) -> Vec<u8> {
     let mut start = Vec::with_capacity(4096);
     // Opening a FIFO would block.
     if path.is_file() {
-        let _ = File::open(path).and_then(|file| file.take(4096).read_to_end(&mut start));
+        let file = File::options().read(true).custom_flags(OWN_READ).open(path);
+        let _ = file.and_then(|file| file.take(4096).read_to_end(&mut start));
     }
     start
 }

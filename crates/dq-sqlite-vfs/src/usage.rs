@@ -2,12 +2,15 @@
 //!
 //! It sends a datagram to an abstract socket, which needs no file, no permission and no inherited descriptor.
 
+use std::os::fd::AsRawFd;
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::process::{self, Command};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::UNIX_EPOCH;
 use std::{env, io};
+
+use nix::sys::socket::{MsgFlags, recv};
 
 /// The environment variable with the socket's name.
 const VARIABLE: &str = "DQ_EXEC_USAGE";
@@ -27,9 +30,9 @@ impl Listener {
         Ok(Listener(socket))
     }
 
-    /// Stops listening, and returns whether any process has called [`report`].
-    pub fn finish(self) -> bool {
-        self.0.recv(&mut [0]).is_ok()
+    /// Returns whether any process has called [`report`].
+    pub fn has_report(&self) -> bool {
+        recv(self.0.as_raw_fd(), &mut [0], MsgFlags::MSG_PEEK).is_ok()
     }
 }
 
@@ -39,7 +42,7 @@ pub fn report() {
     if !IS_REPORTED.swap(true, Relaxed)
         && let Ok(name) = env::var(VARIABLE)
     {
-        // The listener may have finished, or have a full queue of reports.
+        // The listener only needs the first report, so its queue may be full.
         let _ = UnixDatagram::unbound().and_then(|socket| {
             socket.set_nonblocking(true)?;
             socket.send_to_addr(&[0], &SocketAddr::from_abstract_name(name)?)

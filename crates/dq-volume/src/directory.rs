@@ -3,13 +3,13 @@
 
 use std::fs::{self, DirBuilder, File, TryLockError};
 use std::io::{self, ErrorKind, Write};
-use std::os::unix::fs::DirBuilderExt;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Component, Path, PathBuf};
 
 use dq_mount::local::{is_in_use, options, path_of};
 use nix::unistd::{AccessFlags, access};
 
-use crate::{Error, Result};
+use crate::{Error, Result, seal};
 
 pub(crate) const COPY: &str = ".dq-volume";
 pub(crate) const ORIGINALS: &str = "dq-imported";
@@ -49,7 +49,8 @@ impl Directory {
             }
         }
         let copy = path.join(COPY);
-        let copy = open_private(&copy).map_err(Error::at("create", &copy))?;
+        let copy =
+            seal::lifted(path, || open_private(&copy)).map_err(Error::at("create", &copy))?;
         match copy.try_lock() {
             Ok(()) => Ok(Directory {
                 path: path.to_owned(),
@@ -68,6 +69,30 @@ impl Directory {
     /// Returns a path that leads underneath the mount.
     pub(crate) fn bare(&self, relative: impl AsRef<Path>) -> PathBuf {
         path_of(&self.top).join(relative)
+    }
+
+    /// Runs `change` with the permission to write to a directory underneath the mount.
+    pub(crate) fn unsealed<T>(&self, relative: &Path, change: impl FnOnce() -> T) -> T {
+        seal::lifted(&self.bare(relative), change)
+    }
+
+    /// Keeps jobs from writing underneath the mount while there is none, except to the local directories.
+    pub(crate) fn seal(&self) {
+        let mut pending = vec![PathBuf::new()];
+        while let Some(relative) = pending.pop() {
+            if let Err(error) = seal::apply(&self.bare(&relative)) {
+                log::warn!(
+                    "cannot keep jobs from writing to {} while the volume is not mounted: {error}: give it to this user",
+                    self.path.join(&relative).display()
+                );
+            }
+            let is_directory = |path: &PathBuf| {
+                let file = self.bare(path).symlink_metadata();
+                file.is_ok_and(|it| it.is_dir()) && !self.local.contains(path)
+            };
+            let entries = self.list(&relative).unwrap_or_default();
+            pending.extend(entries.into_iter().filter(is_directory));
+        }
     }
 
     /// Returns the id of the volume that this is a copy of.
@@ -150,7 +175,12 @@ impl Directory {
         for relative in self.strangers()? {
             let path = self.bare(&relative);
             // Moving a directory changes its `..`.
-            if path.is_dir() && !path.is_symlink() && access(&path, AccessFlags::W_OK).is_err() {
+            let is_stuck = |it: fs::Metadata| {
+                it.is_dir()
+                    && !seal::is_sealed(it.mode())
+                    && access(&path, AccessFlags::W_OK).is_err()
+            };
+            if path.symlink_metadata().is_ok_and(is_stuck) {
                 let why = "it has to move afterwards: let this user write to it";
                 return Err(Error::at("import", &self.path.join(relative))(why));
             }
@@ -214,13 +244,15 @@ impl Directory {
 
     /// Moves a file or directory into one of the reserved directories, and returns its new path. It replaces nothing.
     fn move_into(&self, reserved: &str, relative: &Path) -> io::Result<PathBuf> {
-        open_private(&self.bare(reserved))?;
+        self.unsealed(Path::new(""), || open_private(&self.bare(reserved)))?;
         let mut to = Path::new(reserved).join(relative);
         while self.bare(&to).symlink_metadata().is_ok() {
             to.as_mut_os_string().push("~");
         }
         fs::create_dir_all(self.bare(to.parent().expect("it is in a directory")))?;
-        fs::rename(self.bare(relative), self.bare(&to))?;
+        let rename = || fs::rename(self.bare(relative), self.bare(&to));
+        let parent = relative.parent().expect("it is in a directory");
+        self.unsealed(parent, || self.unsealed(relative, rename))?;
         Ok(self.path.join(to))
     }
 
@@ -241,7 +273,7 @@ impl Drop for Directory {
     fn drop(&mut self) {
         // A directory that was refused is left as it was found.
         if !self.note(IDENTITY).exists() {
-            let _ = fs::remove_dir(self.bare(COPY));
+            let _ = self.unsealed(Path::new(""), || fs::remove_dir(self.bare(COPY)));
         }
         // The sending thread has a duplicate of the descriptor, and may be waiting for the cluster.
         let _ = self.copy.unlock();

@@ -54,6 +54,8 @@ pub(crate) struct Files {
     pub(crate) is_importing: bool,
     /// What the current operation has to wait for.
     pub(crate) wait: Wait,
+    /// How many handles are open for writing.
+    pub(crate) writers: usize,
     /// By the inode of the journal.
     transactions: BTreeMap<u64, Transaction>,
 }
@@ -70,6 +72,7 @@ impl Files {
             wants_merge: false,
             is_importing: false,
             wait: Wait::Nothing,
+            writers: 0,
             transactions: BTreeMap::new(),
         })
     }
@@ -278,6 +281,7 @@ impl Files {
     /// Notes that the last copy of a writable descriptor is gone, perhaps because its process was killed.
     pub(crate) fn release(&mut self, ino: u64) {
         self.transactions.remove(&ino);
+        self.writers = self.writers.saturating_sub(1);
     }
 
     /// Drops references of the kernel, and the inode if nothing refers to it any more.

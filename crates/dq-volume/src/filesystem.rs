@@ -471,8 +471,10 @@ impl Filesystem for Requests {
             Inode::Replicated(parent) => self.on_files(reply, |files| {
                 let ino =
                     files.create((parent, name.as_bytes()), mode, (owner.uid, owner.gid), b"")?;
+                let entry = entry(files, ino)?;
+                files.writers += 1;
                 // A new file has version 1, so it counts as written.
-                Ok((entry(files, ino)?, FileHandle(0)))
+                Ok((entry, FileHandle(0)))
             }),
             Inode::Local(parent) => self.on_local(reply, |local| {
                 let open = |path: &Path| local::options(libc::O_RDWR).create_new(true).open(path);
@@ -496,9 +498,11 @@ impl Filesystem for Requests {
             Inode::Replicated(_) if flags & libc::O_ACCMODE == libc::O_RDONLY => {
                 reply.send(Ok(READ_ONLY))
             }
-            Inode::Replicated(ino) => {
-                self.on_files(reply, |files| Ok(FileHandle(files.node(ino)?.version)))
-            }
+            Inode::Replicated(ino) => self.on_files(reply, |files| {
+                let version = files.node(ino)?.version;
+                files.writers += 1;
+                Ok(FileHandle(version))
+            }),
             Inode::Local(number) => {
                 self.on_local(reply, |local| Ok(self.register(local.open(number, flags)?)))
             }

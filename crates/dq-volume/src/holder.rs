@@ -38,6 +38,11 @@ impl Holder {
         mount.serve(&self.queue, &self.directory)
     }
 
+    /// Returns whether any process has a replicated file open for writing.
+    pub fn has_writer(&self) -> bool {
+        self.queue.with(|files| files.writers > 0)
+    }
+
     /// Sends the last changes, unless `should_stop` returns true first. Returns whether the cluster has them all.
     pub fn finish(self, should_stop: &dyn Fn() -> bool) -> bool {
         let is_complete = self.flush(should_stop, |_| {}).is_ok();

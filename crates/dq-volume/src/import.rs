@@ -95,7 +95,7 @@ impl Import<'_> {
         let ino = self.call(|files| {
             files.create(
                 place,
-                metadata.mode(),
+                Attributes::like(&metadata).mode,
                 (0, 0),
                 target.as_os_str().as_bytes(),
             )

@@ -31,6 +31,7 @@ mod metrics;
 mod mount;
 mod namespace;
 mod queue;
+mod seal;
 mod sender;
 mod snapshot;
 mod sqlite;

@@ -22,7 +22,7 @@ use crate::files::Files;
 use crate::filesystem::{Requests, Served};
 use crate::queue::Queue;
 use crate::tree::{Attributes, ROOT};
-use crate::{Error, Result, lock, namespace};
+use crate::{Error, Result, lock, namespace, seal};
 
 /// The threads that serve the kernel's requests. A few are enough, since they wait only for the local disk.
 const THREADS: usize = 4;
@@ -54,7 +54,8 @@ impl Mount {
     ) -> Result<Mount> {
         let (local, served) = (Arc::new(Mutex::new(Local::new(path)?)), Arc::default());
         let requests = Requests::new(local.clone(), Arc::clone(&served), Box::new(opened));
-        let mut session = session(requests, path)?;
+        // fusermount3 requires the permission to write.
+        let mut session = seal::lifted(path, || session(requests, path))?;
         let attachment = Arc::new(Attachment {
             path: path.to_owned(),
             unmounter: Mutex::new(Some(session.unmount_callable())),
@@ -103,6 +104,7 @@ impl Mount {
             })?;
             covered.insert(ino, number);
         }
+        directory.seal();
         let queue = queue.clone();
         self.served.get_or_init(|| Served {
             queue,
@@ -197,7 +199,7 @@ fn cover(
             _ if !attributes.is_directory() => return Err(not_a_directory(&path)),
             Ok(found) if !found.is_dir() => return Err(not_a_directory(&path)),
             Ok(_) => {}
-            Err(_) => fs::create_dir(&bare)
+            Err(_) => seal::lifted(&bare.with_file_name(""), || fs::create_dir(&bare))
                 .and_then(|()| set_attributes(&bare, &attributes))
                 .map_err(&explain)?,
         }

@@ -108,6 +108,13 @@ impl Standby {
         Ok(self.must_import || !head.is_importing)
     }
 
+    /// Keeps jobs from writing to the directory while it is not mounted. Files that wait for their import stay as they are.
+    pub fn seal(&self) {
+        if !self.must_import {
+            self.directory.seal();
+        }
+    }
+
     /// Catches up, and shuts out all earlier holders. In between, `has_lease` must confirm the lease with the cluster,
     /// so that an instance that was paused cannot depose its successor.
     ///
@@ -188,18 +195,7 @@ impl Standby {
         }
         self.options.metrics.used_bytes.set(head.usage.bytes);
         self.follower.catch_up(database)?;
-        let is_empty = head.usage.files == 0 && !head.is_importing;
-        if self.seen.replace(head).is_none()
-            && self.options.import
-            && is_empty
-            && self.directory.strange_files()?.is_empty()
-        {
-            log::warn!(
-                "--import found no files in {}, so the volume is empty: if the application's data is elsewhere, import it \
-                 from there under another volume name",
-                self.directory.path.display()
-            );
-        }
+        self.seen = Some(head);
         Ok(head)
     }
 
@@ -215,6 +211,14 @@ impl Standby {
         } else {
             self.directory.strange_files()?
         };
+        let is_empty = head.usage.files == 0 && !head.is_importing;
+        if self.options.import && is_empty && self.directory.strange_files()?.is_empty() {
+            return Err(Error::Permanent(format!(
+                "--import found no files in {}, and the volume has none either: check the directory, and start the \
+                 instance that has the files first. To start without data, leave out --import",
+                self.directory.path.display()
+            )));
+        }
         let was_checked = std::mem::take(&mut self.must_import);
         let Some(example) = strangers.first() else {
             return Ok(());

@@ -43,7 +43,7 @@ impl Attributes {
     /// Returns those of an empty file that is otherwise like a real one.
     pub(crate) fn like(metadata: &Metadata) -> Attributes {
         Attributes {
-            mode: metadata.mode(),
+            mode: crate::seal::unsealed(metadata.mode()),
             uid: metadata.uid(),
             gid: metadata.gid(),
             size: 0,

@@ -124,9 +124,11 @@ impl<'m> Site<'m> {
         Ok(exec)
     }
 
-    /// Starts a volume's first instance, which imports the directory of the same name.
+    /// Starts a volume's first instance, which imports the directory of the same name if there is one.
     fn holder(&self, name: &str) -> io::Result<Exec> {
-        let mut exec = self.exec(1, &["--import", QUOTA], &format!("--volume={name}:"), name)?;
+        let import = self.dir.path().join(name).exists().then_some("--import");
+        let options = Vec::from_iter(import.into_iter().chain([QUOTA]));
+        let mut exec = self.exec(1, &options, &format!("--volume={name}:"), name)?;
         exec.wait_for_program()?;
         Ok(exec)
     }

@@ -45,6 +45,22 @@ pub(super) fn candidates(
     paths.iter().map(name).collect()
 }
 
+/// Fails unless the cluster has data for the program. With the wrong directory, it would otherwise start empty.
+pub(super) fn check_is_done(exec: &Exec, directory: &Path, existing: &[String]) -> Result<()> {
+    for name in existing.iter().filter(|name| !name.ends_with(".volume")) {
+        match restore::has_schema(&exec.target, format!("{}{name}", exec.prefix)) {
+            Ok(false) => {}
+            // The certificate may not be allowed to read it.
+            Ok(true) | Err(_) => return Ok(()),
+        }
+    }
+    bail!(
+        "--import found no SQLite files directly in {}, and the cluster has no data either: check the directory, and \
+         start the instance that has the files first. To start without data, leave out --import",
+        directory.display()
+    )
+}
+
 /// Programs copy their database before a migration. That must not keep them from starting again, nor from replacing the
 /// copy, as they could not once it was imported.
 fn stays_local(path: &Path, may_import: bool, existing: &[String]) -> bool {

@@ -4,6 +4,7 @@
 //! starts the program, pauses it if the lease is not renewed, and ends it and releases the lease if this process dies.
 
 mod access;
+mod bypass;
 mod descendants;
 mod directory;
 pub(crate) mod guard;
@@ -32,6 +33,7 @@ use dq_wire::lease::Fence;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::sys::signal::Signal;
 
+use self::bypass::Bypasses;
 use self::guard::{Control, Guard};
 use self::lease::{Candidate, Lease};
 use self::preload::Preload;
@@ -73,7 +75,8 @@ pub(crate) struct Exec {
     #[arg(long, value_name = "MODE")]
     reads: Option<Reads>,
     /// Load the directory's SQLite files into the cluster, or all of its files into a new volume. Nothing in the cluster is
-    /// replaced. The originals move to the subdirectory dq-imported.
+    /// replaced. The originals move to the subdirectory dq-imported. It is an error if there are none, and the cluster has no
+    /// data either.
     #[arg(long)]
     import: bool,
     /// Run the program only while no other instance with this name and prefix does, and wait until then.
@@ -125,6 +128,9 @@ impl Exec {
         let existing = access::wait_for_cluster(self)?;
         let files = import::candidates(&directory, self.import, &existing)?;
         access::check_rights(self, &existing)?;
+        if self.import && files.is_empty() {
+            import::check_is_done(self, &directory, &existing)?;
+        }
 
         let control = guard.control();
         let candidate = self.single.as_ref().map(|name| Candidate::new(self, name));
@@ -173,8 +179,7 @@ impl Exec {
         }
 
         log::info!(
-            "an archive of {} may hold links or stubs instead of the databases: use `dq-server backup`. Its other files \
-             stay on this machine, unless you use --volume",
+            "only the databases in {} are replicated. Its other files stay on this machine, unless you use --volume",
             directory.display()
         );
         let listener = preload
@@ -183,14 +188,18 @@ impl Exec {
         let listener = listener.transpose()?;
         let is_used = || {
             mount.as_ref().is_some_and(Mount::is_used)
-                || listener.is_some_and(usage::Listener::finish)
+                || listener.as_ref().is_some_and(usage::Listener::has_report)
         };
-        let status = unused::watch(unused::DATABASES, &directory, is_used, || {
+        let bypasses = preload.map(|_| Bypasses::new(&directory));
+        let mut bypasses = bypasses.transpose()?;
+        let check = |is_used, has_ended| match &mut bypasses {
+            Some(bypasses) => bypasses.check(is_used, has_ended),
+            None => Ok(()),
+        };
+        let warning = (unused::DATABASES, directory.as_path());
+        let status = unused::watch(warning, &control, is_used, check, || {
             guard.run(&self.program, &signals)
-        })?;
-        if let Some(preload) = &preload {
-            preload.report_ordinary_databases();
-        }
+        });
         if let Some(Err(error)) = mount.map(Mount::unmount) {
             log::warn!("cannot unmount {}: {error}", directory.display());
         }

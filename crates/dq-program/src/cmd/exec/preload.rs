@@ -1,13 +1,11 @@
 //! `--preload`: the program's environment, and the stubs in its directory.
 
-use std::collections::VecDeque;
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
-use std::{env, fs, thread};
+use std::{env, thread};
 
 use dq_sqlite_vfs::stubs;
 use dq_wire::lease::{self, Fence};
@@ -15,23 +13,18 @@ use nix::unistd::{AccessFlags, access};
 
 use super::Exec;
 use super::access::{lister, wait_for_cluster};
-use super::import::ORIGINALS;
-use crate::{Result, lock};
+use crate::Result;
 
 const LIBRARY: &str = "libdq_sqlite.so";
 
-/// How often new databases get stubs, and ordinary SQLite files are looked for.
+/// How often new databases get stubs.
 const SCAN_INTERVAL: Duration = Duration::from_secs(2);
-
-/// How many entries of subdirectories a scan looks at. They may hold any number of uploads.
-const NESTED_MAX: usize = 1000;
 
 #[derive(Clone)]
 pub(super) struct Preload {
     library: PathBuf,
     directory: PathBuf,
     prefix: String,
-    reported: Arc<Mutex<Vec<PathBuf>>>,
 }
 
 impl Preload {
@@ -46,7 +39,6 @@ impl Preload {
             library: library()?,
             directory: directory.to_owned(),
             prefix: exec.prefix.clone(),
-            reported: Arc::default(),
         })
     }
 
@@ -65,7 +57,6 @@ impl Preload {
             .spawn(move || {
                 loop {
                     thread::sleep(SCAN_INTERVAL);
-                    this.report_ordinary_databases();
                     let Ok(names) = list() else { continue };
                     for name in names.iter().filter(|name| !known.contains(name)) {
                         this.create_stub(name)
@@ -98,24 +89,6 @@ impl Preload {
         Ok(())
     }
 
-    pub(super) fn report_ordinary_databases(&self) {
-        let mut reported = lock(&self.reported);
-        let mut paths = stubs::ordinary_databases(&self.directory).unwrap_or_default();
-        for path in paths.iter().filter(|path| !reported.contains(path)) {
-            log::error!("{}", stubs::not_replicated(path));
-        }
-        for path in nested_databases(&self.directory) {
-            if !reported.contains(&path) {
-                log::error!(
-                    "{} is not replicated, because it is in a subdirectory: --volume replicates a whole directory",
-                    path.display()
-                );
-            }
-            paths.push(path);
-        }
-        *reported = paths;
-    }
-
     fn create_stub(&self, name: &str) -> Result<()> {
         let path = self.directory.join(name);
         match stubs::create(&path, &format!("{}{name}", self.prefix)) {
@@ -125,26 +98,6 @@ impl Preload {
             _ => Ok(()),
         }
     }
-}
-
-/// Returns the SQLite files in subdirectories, searching the nearest first.
-fn nested_databases(directory: &Path) -> Vec<PathBuf> {
-    let entries = |path: &Path| fs::read_dir(path).into_iter().flatten().flatten();
-    let is_directory = |entry: &fs::DirEntry| entry.file_type().is_ok_and(|it| it.is_dir());
-    let top = entries(directory).filter(|it| is_directory(it) && it.file_name() != ORIGINALS);
-    let mut queue: VecDeque<PathBuf> = top.map(|it| it.path()).collect();
-    let (mut found, mut left) = (Vec::new(), NESTED_MAX);
-    while let Some(next) = queue.pop_front().filter(|_| left > 0) {
-        for entry in entries(&next).take(left) {
-            left -= 1;
-            if is_directory(&entry) {
-                queue.push_back(entry.path());
-            } else if stubs::is_ordinary_database(&entry.path()) {
-                found.push(entry.path());
-            }
-        }
-    }
-    found
 }
 
 /// Finds the library. The loader would only warn about one that it cannot load, and run the program without it.

@@ -128,6 +128,7 @@ fn run(
     stop.repeat(|| catch_up(&mut standby).map(|()| true))?;
     stop.signals.defer();
     let mount = mount.map_or_else(cover, Ok)?;
+    standby.seal();
     let mut candidate = Candidate::new(exec, database)?;
     guard.command.args(candidate.release_options(&exec.target)?);
     let registration = Registration::keep(&exec.target, database, candidate.id(), metrics)?;
@@ -148,7 +149,9 @@ fn run(
     holder.serve(&mount)?;
     stop.check(Duration::ZERO)?;
     let run = || guard.run(&exec.program, stop.signals);
-    let status = unused::watch(unused::FILES, directory, || openers.finish(), run)??;
+    let check = unused::daemon_check(|| holder.has_writer());
+    let warning = (unused::FILES, directory);
+    let status = unused::watch(warning, &control, || openers.is_used(), check, run)?;
 
     let exited = Instant::now();
     if !holder.finish(&|| {

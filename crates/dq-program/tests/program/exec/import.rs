@@ -88,3 +88,19 @@ fn doubtful_files_are_refused_and_left_in_place() {
         assert_eq!(sqlite3(&path, "SELECT sum(n) FROM t"), "200\n");
     });
 }
+
+#[test]
+#[ignore = "needs sqlite3 and FUSE"]
+fn import_of_nothing_fails_until_the_cluster_has_tables() {
+    in_both_modes(|mode| {
+        let server = testutil::single(&[]);
+        let (machine, options) = (Machine::new(mode, [&server]), ["--import", "--prefix=p-"]);
+        testutil::pool([&server], "other").run("CREATE TABLE t (n)");
+        let pool = testutil::pool([&server], "p-app");
+        for sql in ["PRAGMA user_version = 1", "CREATE TABLE t (n)"] {
+            machine.refuses(&options, "--import found no SQLite files");
+            pool.run(sql);
+        }
+        machine.sh(&options, "true").succeeds();
+    });
+}

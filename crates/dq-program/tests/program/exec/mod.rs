@@ -1,5 +1,6 @@
 //! `dq-server exec`: what happens before, around and after the program. The mount itself has its own tests.
 
+mod bypass;
 mod import;
 mod local_reads;
 pub(crate) mod relay;
@@ -324,11 +325,8 @@ fn preload_follows_the_directory_while_the_program_runs() {
     sqlite_extension();
     let server = testutil::single(&[]);
     let machine = Machine::new("--preload", [&server]);
-    let running = Running::start(machine.sh(
-        &[],
-        "LD_PRELOAD= sqlite3 db/local 'CREATE TABLE t (n)'; read end",
-    ));
-    running.expect("local is an ordinary SQLite file");
+    let running = Running::start(machine.sh(&[], "echo started; read end"));
+    running.expect("started");
     testutil::pool([&server], "later").run("CREATE TABLE t (n)");
     wait_for(TIMEOUT, "it has a stub", || machine.path("later").exists());
 }
@@ -368,12 +366,13 @@ fn new_processes_follow_a_recovery_but_not_a_new_cluster() {
 
 #[test]
 #[ignore = "needs sqlite3 and FUSE"]
-fn database_in_a_subdirectory_is_reported() {
+fn database_in_a_subdirectory_is_refused() {
     in_both_modes(|mode| {
         let server = testutil::single(&[]);
         let script = "mkdir -p db/a/b; sqlite3 db/a/b/app.db 'CREATE TABLE t (x)'";
-        let (_, _, errors) = Machine::new(mode, [&server]).sh(&[], script).streams();
-        assert_contains!(errors, "a/b/app.db", "not replicated");
+        let (status, _, errors) = Machine::new(mode, [&server]).sh(&[], script).streams();
+        assert_ne!(status, Some(0));
+        assert_contains!(errors, "a/b/app.db", "replicated");
     });
 }
 

@@ -62,9 +62,11 @@ impl Machine {
         self.root.path().join("db")
     }
 
-    /// Starts an instance whose program only waits, so that the test itself can use the directory.
+    /// Starts an instance whose program only waits, so that the test itself can use the directory. The program first opens
+    /// a file, or `exec` would take the test for a daemon.
     fn start(&self, options: &[&str]) -> Running {
-        Running::start(self.sh(options, "echo PROGRAM RUNS; read _"))
+        let script = "touch db/.new && rm db/.new; echo PROGRAM RUNS; read _";
+        Running::start(self.sh(options, script))
     }
 
     #[track_caller]

@@ -1,5 +1,7 @@
 //! Processes that `exec` has not started: cron jobs, daemons, and other users of a local directory.
 
+use std::os::unix::process::CommandExt;
+
 use dq_mount::local::path_of;
 
 use super::mapping::Mapping;
@@ -88,17 +90,14 @@ fn second_import_is_refused_and_the_advice_works() {
 
 #[test]
 #[ignore = "needs root and FUSE"]
-fn import_reports_an_empty_directory_and_refuses_a_file_that_is_being_written() {
+fn import_refuses_an_empty_directory_and_a_file_that_is_being_written() {
     let server = or_return!(node());
     let machine = Machine::with_volume("app", [&server]);
-    let warns = || {
-        machine
-            .sh(&["--import"], "true")
-            .ends()
-            .1
-            .contains("found no files")
-    };
-    assert!(warns());
+    machine.refuses(&["--import"], "found no files");
+    let databases = testutil::cluster([&server]).databases();
+    assert!(databases.expect("a list").is_empty());
+    machine.run(&[], "true");
+    machine.refuses(&["--import"], "found no files");
     let mut application = Command::new("sh");
     application
         .args([
@@ -110,20 +109,71 @@ fn import_reports_an_empty_directory_and_refuses_a_file_that_is_being_written() 
     machine.refuses(&["--import"], "records: it is in use");
     application.finish();
     let _reader = File::open(machine.path("records")).expect("opened");
-    assert!(!warns());
-    assert_eq!(machine.run(&[], "cat records"), "last\n");
-    assert!(!warns());
+    for _ in 0..2 {
+        let output = machine.run(&["--import"], "cat records; stat -c %A .");
+        assert!(output.starts_with("last\ndrwx"), "{output}");
+    }
 }
 
 #[test]
 #[ignore = "needs root and FUSE"]
-fn program_that_leaves_its_work_to_a_daemon_is_reported() {
+fn program_that_leaves_its_work_to_a_daemon_fails() {
+    let server = or_return!(node());
+    for is_detached in [true, false] {
+        let machine = Machine::with_volume("app", [&server]);
+        let program = machine.sh(&[LONG_LEASE], "echo PROGRAM RUNS; read _");
+        let mut holder = Running::start(program).active();
+        let _daemon = File::create(machine.path("file")).expect("created");
+        if is_detached {
+            holder.send("");
+        }
+        holder.expect("exec cannot stop such a daemon");
+        assert_eq!(holder.status(), Some(125));
+    }
+}
+
+#[test]
+#[ignore = "needs root and FUSE"]
+fn slow_program_is_left_alone_beside_jobs_and_readers() {
     let server = or_return!(node());
     let machine = Machine::with_volume("app", [&server]);
-    let mut holder = machine.hold(&[LONG_LEASE]);
-    shell(machine.top(), "echo >file; cat file");
-    holder.send("");
-    holder.expect("leaves its work to a daemon");
+    let program = machine.sh(&[LONG_LEASE], "echo PROGRAM RUNS; read _");
+    let holder = Running::start(program).active();
+    shell(machine.top(), "echo >file; echo >>file");
+    let _reader = File::open(machine.path("file")).expect("opened");
+    holder.expect("has not opened a file");
+    holder.finish();
+}
+
+#[test]
+#[ignore = "needs root and FUSE"]
+fn directory_takes_no_writes_while_it_is_not_mounted() {
+    const NOBODY: u32 = 65534;
+    let server = or_return!(node());
+    let [first, second] = [(); 2].map(|()| Machine::with_volume("app", [&server]));
+    let can_write = |machine: &Machine, name: &str| {
+        let mut touch = Command::new("touch");
+        touch.arg(machine.path(name)).uid(NOBODY).outcome().0
+    };
+    for machine in [&first, &second] {
+        let script = format!("chmod 755 .; mkdir -p db/data db/var/log; chown -R {NOBODY} db");
+        shell(&machine.root, &script);
+    }
+    shell(first.top(), "echo >data/old");
+    let options = [LONG_LEASE, "--local=var/log"];
+    let holder = first.hold(&[&options[..], &["--import"]].concat());
+    assert!(can_write(&first, "new") && can_write(&first, "data/new"));
+    second.stand_by(&options).crash();
+    dq_mount::clean_up(&second.top()).expect("detached");
+    holder.finish();
+    for machine in [&first, &second] {
+        for name in ["file", "data/file", "var/file"] {
+            assert!(!can_write(machine, name), "{name}");
+        }
+        assert!(can_write(machine, "var/log/file"));
+    }
+    let _holder = second.hold(&options);
+    assert!(can_write(&second, "file") && can_write(&second, "var/file"));
 }
 
 #[test]

@@ -1,0 +1,142 @@
+//! `--preload`: finds the SQLite files that the program writes without the library, as a static binary does.
+//!
+//! The library refuses such writes in the processes that have it. Here, only the files are to be seen, and a new one may
+//! also be an upload or a backup. So a file counts if it changes in place, or if the program shows no use of dq.
+
+use std::collections::{HashMap, VecDeque};
+use std::fs::{self, File};
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use dq_sqlite_vfs::originals::with_suffix;
+use dq_sqlite_vfs::stubs;
+use dq_wire::sqlite_header::{self, CHANGE_COUNTER, FORMAT, PAGE_COUNT};
+use nix::time::ClockId;
+
+use super::import::ORIGINALS;
+use crate::Result;
+
+/// How many entries of subdirectories a scan looks at. They may hold any number of uploads.
+const NESTED_MAX: usize = 1000;
+
+pub(super) struct Bypasses {
+    directory: PathBuf,
+    /// By the clock that stamps files.
+    start: SystemTime,
+    files: HashMap<PathBuf, Seen>,
+}
+
+struct Seen {
+    stamp: Stamp,
+    /// Whether it was written since the start, and not there before.
+    is_new: bool,
+}
+
+struct Stamp {
+    /// A file system reuses an inode at once.
+    identity: (u64, Option<SystemTime>),
+    modified: SystemTime,
+    is_complete_in_wal_mode: bool,
+    /// A commit raises it, except in WAL mode.
+    counter: u32,
+    /// When the WAL was written, unless it is empty, as after a read.
+    wal: Option<SystemTime>,
+}
+
+impl Stamp {
+    /// Returns whether SQLite has written to the file since `old`, rather than a copy that was in progress.
+    fn has_commits_since(&self, old: &Stamp) -> bool {
+        // A connection that has closed since has left no WAL.
+        let is_checkpointed = old.is_complete_in_wal_mode && self.modified > old.modified;
+        self.counter != old.counter || self.wal.is_some() && self.wal != old.wal || is_checkpointed
+    }
+}
+
+impl Bypasses {
+    /// Notes the files that are there before the program starts.
+    pub(super) fn new(directory: &Path) -> Result<Bypasses> {
+        let is_new = false;
+        let files = scan(directory).map(|(path, stamp)| (path, Seen { stamp, is_new }));
+        Ok(Bypasses {
+            directory: directory.to_owned(),
+            files: files.collect(),
+            start: UNIX_EPOCH + Duration::from(ClockId::CLOCK_REALTIME_COARSE.now()?),
+        })
+    }
+
+    /// Fails if the program has bypassed dq. `is_used` tells whether it has opened a replicated database.
+    pub(super) fn check(&mut self, is_used: bool, has_ended: bool) -> Result<()> {
+        let before = std::mem::take(&mut self.files);
+        for (path, stamp) in scan(&self.directory) {
+            let seen = before.get(&path);
+            let seen = seen.filter(|it| it.stamp.identity == stamp.identity);
+            let has_commits = seen.is_some_and(|it| stamp.has_commits_since(&it.stamp));
+            let is_new = seen.map_or(stamp.modified >= self.start, |it| it.is_new);
+            let is_at_top = path.parent() == Some(&self.directory);
+            // Killing a program takes more evidence than changing its exit status.
+            let is_suspect = if has_ended {
+                is_at_top || !is_used
+            } else {
+                is_at_top && !is_used
+            };
+            if has_commits || is_new && is_suspect {
+                bail!(
+                    "{} was written as an ordinary SQLite file, which is not replicated. --preload needs a program that \
+                     links SQLite dynamically, keeps its environment, and has its databases directly in {}: use --mount \
+                     or --volume, and load the file with --import",
+                    path.display(),
+                    self.directory.display()
+                );
+            }
+            self.files.insert(path, Seen { stamp, is_new });
+        }
+        Ok(())
+    }
+}
+
+fn scan(directory: &Path) -> impl Iterator<Item = (PathBuf, Stamp)> + use<> {
+    let top = stubs::ordinary_databases(directory).unwrap_or_default();
+    let paths = top.into_iter().chain(nested_databases(directory));
+    paths.filter_map(|path| stamp(&path).map(|stamp| (path, stamp)))
+}
+
+fn stamp(path: &Path) -> Option<Stamp> {
+    let (file, mut header) = (File::open(path).ok()?, [0; sqlite_header::SIZE]);
+    let metadata = file.metadata().ok()?;
+    file.read_exact_at(&mut header, 0).ok()?;
+    let field = |at: usize| u32::from_be_bytes(header.as_chunks().0[at / 4]);
+    // The largest page size is stored as 1.
+    let page_size = u64::from(header[16]) << 8 | u64::from(header[17]) << 16;
+    let is_complete = metadata.len() >= page_size * u64::from(field(PAGE_COUNT));
+    let wal = with_suffix(path, "-wal").metadata().ok();
+    Some(Stamp {
+        identity: (metadata.ino(), metadata.created().ok()),
+        modified: metadata.modified().ok()?,
+        is_complete_in_wal_mode: is_complete && header[FORMAT] == sqlite_header::PREFIX[FORMAT],
+        counter: field(CHANGE_COUNTER),
+        wal: wal
+            .filter(|it| it.len() > 0)
+            .and_then(|it| it.modified().ok()),
+    })
+}
+
+/// Returns the SQLite files in subdirectories, searching the nearest first.
+fn nested_databases(directory: &Path) -> Vec<PathBuf> {
+    let entries = |path: &Path| fs::read_dir(path).into_iter().flatten().flatten();
+    let is_directory = |entry: &fs::DirEntry| entry.file_type().is_ok_and(|it| it.is_dir());
+    let top = entries(directory).filter(|it| is_directory(it) && it.file_name() != ORIGINALS);
+    let mut queue: VecDeque<PathBuf> = top.map(|it| it.path()).collect();
+    let (mut found, mut left) = (Vec::new(), NESTED_MAX);
+    while let Some(next) = queue.pop_front().filter(|_| left > 0) {
+        for entry in entries(&next).take(left) {
+            left -= 1;
+            if is_directory(&entry) {
+                queue.push_back(entry.path());
+            } else if stubs::is_ordinary_database(&entry.path()) {
+                found.push(entry.path());
+            }
+        }
+    }
+    found
+}

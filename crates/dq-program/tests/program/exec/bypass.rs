@@ -1,0 +1,70 @@
+//! `--preload` with a program that lacks the library, as a static binary does.
+
+use dq_blackbox::program::sqlite3;
+
+use super::*;
+
+const USE_DQ: &str = "sqlite3 db/app .tables";
+const MESSAGE: &str = "was written as an ordinary SQLite file";
+
+fn machine(server: &Server) -> Machine {
+    sqlite_extension();
+    let machine = Machine::new("--preload", [server]);
+    fs::create_dir(machine.path("sub")).expect("created");
+    sqlite3(&machine.path("sub/plain"), "CREATE TABLE t (n)");
+    let logged = "PRAGMA journal_mode = WAL; CREATE TABLE t (n)";
+    sqlite3(&machine.path("sub/logged"), logged);
+    machine
+}
+
+fn write(name: &str) -> String {
+    format!(
+        "LD_PRELOAD= sqlite3 db/{name} 'CREATE TABLE IF NOT EXISTS t (n); INSERT INTO t VALUES (1)'"
+    )
+}
+
+#[test]
+#[ignore = "needs sqlite3 and FUSE"]
+fn program_that_has_bypassed_dq_does_not_succeed() {
+    needs!("sqlite3");
+    let server = testutil::single(&[]);
+    for (before, name) in [
+        ("", "new"),
+        ("", "sub/new"),
+        (USE_DQ, "new"),
+        (USE_DQ, "sub/plain"),
+        (USE_DQ, "sub/logged"),
+    ] {
+        let script = format!("{before}\n{}", write(name));
+        let (status, text) = machine(&server).sh(&[], &script).ends();
+        assert_eq!(status, Some(125), "{script}: {text}");
+        assert_contains!(text, &format!("db/{name} {MESSAGE}"));
+    }
+}
+
+#[test]
+#[ignore = "needs sqlite3 and FUSE"]
+fn running_program_is_ended() {
+    needs!("sqlite3");
+    let server = testutil::single(&[]);
+    let holds_wal = "(echo 'INSERT INTO t VALUES (1);'; cat) | LD_PRELOAD= sqlite3 db/sub/logged";
+    for script in [write("new"), format!("{USE_DQ}; {holds_wal}")] {
+        let machine = machine(&server);
+        let mut running = Running::start(machine.sh(&[], &format!("{script}; read end")));
+        running.expect(MESSAGE);
+        assert_eq!(running.status(), Some(125));
+    }
+}
+
+#[test]
+#[ignore = "needs sqlite3 and FUSE"]
+fn uploads_and_readers_of_other_sqlite_files_are_left_alone() {
+    needs!("sqlite3");
+    let server = testutil::single(&[]);
+    // The upload pauses for a scan.
+    let script = format!(
+        "{USE_DQ}; cd db/sub; LD_PRELOAD= sqlite3 logged 'SELECT * FROM t'; sqlite3 plain 'SELECT * FROM t'
+         (head -c 5000; sleep 3; cat) <logged >upload"
+    );
+    machine(&server).sh(&[], &script).succeeds();
+}

@@ -1,0 +1,62 @@
+//! Takes the write permission off the directories underneath the mount, so that a job fails while the volume is down.
+//!
+//! A sealed directory also has the sticky bit, which tells it from one that its owner has made read-only. Root is not
+//! stopped by any of this.
+
+use std::fs::{self, File, Permissions};
+use std::io;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::path::Path;
+
+use dq_mount::local::{options, path_of};
+
+const STICKY: u32 = 0o1000;
+const WRITERS: u32 = 0o222;
+const OWNER_WRITES: u32 = 0o200;
+
+pub(crate) fn is_sealed(mode: u32) -> bool {
+    mode & (libc::S_IFMT | STICKY | WRITERS) == libc::S_IFDIR | STICKY
+}
+
+/// Returns the mode that a file has without a seal. Only the owner gets the permission back.
+pub(crate) fn unsealed(mode: u32) -> u32 {
+    if is_sealed(mode) {
+        mode & !STICKY | OWNER_WRITES
+    } else {
+        mode
+    }
+}
+
+pub(crate) fn apply(directory: &Path) -> io::Result<()> {
+    let directory = open(directory)?;
+    let mode = directory.metadata()?.mode();
+    if mode & WRITERS == 0 {
+        return Ok(());
+    }
+    set_mode(&directory, mode & !WRITERS | STICKY)
+}
+
+/// Lifts the seal of a directory, if it has one, while `change` runs. That may move it, or mount over it.
+pub(crate) fn lifted<T>(directory: &Path, change: impl FnOnce() -> T) -> T {
+    let sealed = open(directory).ok().and_then(|directory| {
+        let mode = directory.metadata().ok()?.mode();
+        // If this fails, so does the change, with a better message.
+        (is_sealed(mode) && set_mode(&directory, unsealed(mode)).is_ok())
+            .then_some((directory, mode))
+    });
+    let result = change();
+    if let Some((directory, mode)) = sealed {
+        // The next start seals it again.
+        let _ = set_mode(&directory, mode);
+    }
+    result
+}
+
+/// The owner of the parent must not get root to change another directory, by putting a link in this one's place.
+fn open(directory: &Path) -> io::Result<File> {
+    options(libc::O_PATH | libc::O_DIRECTORY | libc::O_NOFOLLOW).open(directory)
+}
+
+fn set_mode(directory: &File, mode: u32) -> io::Result<()> {
+    fs::set_permissions(path_of(directory), Permissions::from_mode(mode))
+}
