@@ -143,6 +143,7 @@ pub use crate::log::snapshot::{
     Compression, SnapshotError, SnapshotReader, SnapshotWriter, discard_snapshot,
 };
 pub use crate::log::writer::{LogWriter, Prepared};
+pub use driver::availability::Unavailable;
 pub use driver::{
     Bounds, ChangeError, ChangeToken, DiskTrouble, Driver, DriverError, Effect, Leadership,
     Options, PAYLOAD_BYTES_MAX, PeerProgress, ProposeError, RaftRole, ReadMode, ReadOptions,

@@ -143,6 +143,8 @@ pub struct Features {
     pub disk_full: bool,
     /// It has a failure detector, and wants fast heartbeats.
     pub failure_detector: bool,
+    /// It has lost its log, and does not vote until it has caught up.
+    pub no_vote: bool,
 }
 
 impl Features {
@@ -162,6 +164,7 @@ impl Features {
                 self.failure_detector,
                 raft_rpc::AppendEntriesResult::FEATURE_FAILURE_DETECTOR,
             )
+            | bit(self.no_vote, raft_rpc::AppendEntriesResult::FEATURE_NO_VOTE)
     }
 
     fn from_bits(bits: u64) -> Features {
@@ -171,6 +174,7 @@ impl Features {
             disk_unfit: bits & raft_rpc::AppendEntriesResult::FEATURE_DISK_UNFIT != 0,
             disk_full: bits & raft_rpc::AppendEntriesResult::FEATURE_DISK_FULL != 0,
             failure_detector: bits & raft_rpc::AppendEntriesResult::FEATURE_FAILURE_DETECTOR != 0,
+            no_vote: bits & raft_rpc::AppendEntriesResult::FEATURE_NO_VOTE != 0,
         }
     }
 }

@@ -199,6 +199,9 @@ impl AppendEntriesResult {
 
     /// Feature bit: the sender can apply entries with page deltas.
     pub const FEATURE_DELTAS: u64 = 1 << 58;
+
+    /// Feature bit: the sender does not vote until it has caught up, because it has lost its log.
+    pub const FEATURE_NO_VOTE: u64 = 1 << 57;
 }
 
 /// From a candidate: a request for a vote.

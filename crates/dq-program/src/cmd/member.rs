@@ -32,7 +32,8 @@ pub(crate) enum Member {
         id: u64,
         #[command(flatten)]
         target: Target,
-        /// Remove the member even if the remaining reachable voters are not a majority.
+        /// Remove the member even if too few of the other voters respond to this command. The leader still refuses if it would
+        /// lose its majority.
         #[arg(long)]
         force: bool,
     },

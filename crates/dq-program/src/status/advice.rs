@@ -21,20 +21,21 @@ impl Report {
         // The only voter hands over to a successor.
         (all > 0 && responding < all / 2 + 1).then(|| {
             format!(
-                "without node {id}, {responding} of {all} voters respond, so the cluster would have no majority: {}; `member \
-                 remove --force` removes it anyway",
+                "without node {id}, {responding} of {all} voters respond, so the cluster would have no majority: {}; with \
+                 `member remove --force`, only the leader's view counts",
                 self.steps().join("; ")
             )
         })
     }
 
-    /// Returns whether too few voters would be working without this one. Those that are only catching up count as working.
+    /// Returns whether too few voters would be working without this one. Those that only lag count as working.
     pub(crate) fn depends_on(&self, id: u64) -> bool {
         let unheard = self.leader_status().map_or(&[][..], |it| &it.silent);
         let working = self.responding().filter(|seen| {
             seen.member.role == Role::Voter
                 && seen.member.id != id
                 && seen.disk().is_none()
+                && !lacks_log(seen)
                 && !unheard.contains(&seen.member.id)
         });
         let (all, _) = self.voters_without(Some(id));

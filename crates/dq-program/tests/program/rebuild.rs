@@ -369,3 +369,26 @@ fn rebuilding_member_elects_nobody_while_the_only_copy_of_a_commit_is_down() {
     assert_eq!(count(&pool(&servers, "db")), 2);
     assert_eq!(cluster(&servers).members().expect("a leader").len(), 3);
 }
+
+#[test]
+fn leader_keeps_the_votes_that_a_rebuild_needs() {
+    let mut servers = three_with_a_row(&Options::default());
+    let (cluster, leader) = (cluster(&servers), leader_of(&servers));
+    let (damaged, other) = ((leader + 1) % 3, servers[(leader + 2) % 3].id());
+    damage_log(&mut servers[damaged]);
+    let damaged = &mut servers[damaged];
+    let is_named = |error: dq_client::Error, server: &Server| {
+        assert_contains!(error.to_string(), &format!("at {} ", server.address()));
+    };
+    is_named(cluster.remove(other).expect_err("one is down"), damaged);
+
+    damaged.start_again().expect("it heals");
+    let refusal = cluster.assign(other, Role::Standby);
+    is_named(refusal.expect_err("one rebuilds"), damaged);
+    let refusal = cluster.transfer(Some(damaged.id()));
+    is_named(refusal.expect_err("it rebuilds"), damaged);
+
+    wait_for_vote(&patient(), damaged);
+    cluster.remove(other).expect("two can vote");
+    pool(&servers, "db").run("INSERT INTO t VALUES (2)");
+}

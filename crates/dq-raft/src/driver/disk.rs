@@ -195,11 +195,15 @@ impl Driver {
         if id == self.options.id {
             return self.disk_trouble().is_none();
         }
+        self.is_heard(id) && !self.reports_disk_trouble(id)
+    }
+
+    /// Returns whether this leader has heard from a follower within an election timeout.
+    pub(super) fn is_heard(&self, id: u64) -> bool {
         // Followers do not talk to each other, so silence before the election means nothing.
         let heard = self.contacts.get(&id).copied().unwrap_or(0);
         let heard = heard.max(self.disk.leading_since);
         heard + self.options.election_timeout_ms >= self.clock.now()
-            && !self.reports_disk_trouble(id)
     }
 
     fn is_majority(&self, counts: impl Fn(u64) -> bool) -> bool {

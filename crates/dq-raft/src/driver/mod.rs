@@ -35,6 +35,7 @@
 //! Connections, files, the databases and the decision when to take a snapshot are the caller's job.
 
 pub(crate) mod admission;
+pub(crate) mod availability;
 mod bounds;
 mod change;
 mod deltas;

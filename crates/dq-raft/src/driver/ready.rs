@@ -335,6 +335,7 @@ impl Driver {
                 disk_unfit: self.disk_trouble().is_some(),
                 disk_full: self.is_disk_full(),
                 failure_detector: self.detector.is_enabled,
+                no_vote: self.has_lost_log(),
             };
         }
         let response = matches!(

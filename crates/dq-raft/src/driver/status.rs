@@ -55,6 +55,11 @@ impl Driver {
         self.options.election_timeout_ms
     }
 
+    /// Returns the interval between a leader's heartbeats.
+    pub fn heartbeat_ms(&self) -> u64 {
+        self.options.heartbeat_ms
+    }
+
     /// Returns the current term.
     pub fn term(&self) -> u64 {
         self.raw.raft.term

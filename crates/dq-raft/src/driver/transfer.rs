@@ -1,5 +1,6 @@
 //! Leadership transfer. The leader releases its leases, and then tells the target to campaign.
 
+use super::availability::Unavailable;
 use super::{ChangeError, Driver, Effect};
 use crate::membership::{is_voter, voters};
 use crate::translate::PeerState;
@@ -56,7 +57,7 @@ impl Driver {
         best.ok_or(ChangeError::NotFound)
     }
 
-    /// Returns the other voters, starting with the best one to lead next. Those that can store entries come first, then
+    /// Returns the other voters, starting with the best one to lead next. Those that can store entries and vote come first, then
     /// those that run dq, then the one heard from most recently, and then the most up to date.
     pub fn successors(&self) -> Vec<u64> {
         // A dq node that has just gone away, or is receiving a snapshot, would only make the transfer fail.
@@ -67,7 +68,7 @@ impl Driver {
             Vec::from_iter(voters(self.configuration()).filter(|id| *id != self.options.id));
         others.sort_by_key(|id| {
             (
-                self.can_store(*id),
+                self.can_store(*id) && self.unavailable(*id) != Some(Unavailable::NoVote),
                 self.peers.get(id).is_some_and(is_ready_dq),
                 self.contacts.get(id),
                 self.matched(*id),

@@ -233,7 +233,6 @@ impl Replica {
         self.end_lost_transactions();
         self.probe_lock_holders();
         self.expire_waiters(None);
-        self.refuse_late_changes();
         self.run_interrupt_checks();
         self.poll_if_due();
         self.diagnose_missing_leader();
@@ -249,6 +248,7 @@ impl Replica {
         self.purge_deltas_if_due();
         self.drive();
         self.resume_dumps();
+        self.resume_changes();
         // Send the responses that are ready first, because a graceful stop waits for them.
         self.serve_runnable();
         self.report_ended_scripts();

@@ -55,7 +55,7 @@ pub(crate) struct Leader {
     pub(crate) pipeline: Pipeline,
     /// Sessions waiting for this leader to start serving.
     pub(crate) awaiting_start: BTreeSet<ConnId>,
-    /// Sessions whose membership change is waiting for another change to commit.
+    /// Sessions whose membership change is waiting for another change to commit, or for a voter.
     pub(crate) awaiting_change: BTreeSet<ConnId>,
     /// When those changes are rejected, in milliseconds.
     pub(crate) change_due: u64,

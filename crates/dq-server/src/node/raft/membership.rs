@@ -2,7 +2,8 @@
 //!
 //! Raft allows one membership change at a time. A client may request the next change as soon as it sees the previous
 //! one, which is before that commits, or while the leader is changing a role itself. A change therefore waits briefly
-//! for the one in progress.
+//! for the one in progress. It waits in the same way for a voter that it needs and that the leader cannot count on, since
+//! that voter may only have yet to respond to a new leader.
 
 use std::collections::BTreeSet;
 
@@ -20,7 +21,7 @@ use crate::config::Settings;
 use crate::error::NOT_LEADER;
 use crate::node::request::{RaftRequest, Request, State, Task};
 use crate::node::sessions::connection::Conn;
-use crate::node::{Leadership, Output, Replica};
+use crate::node::{Output, Replica};
 
 /// How long a change waits for the one in progress. C dqlite rejects such a change immediately.
 const CHANGE_WAIT_MS: u64 = 1_000;
@@ -54,16 +55,26 @@ impl Members {
     }
 }
 
-impl Leadership {
-    /// Parks a client's membership change until the change in progress commits.
-    pub(crate) fn await_change(&mut self, now: u64, conn: &mut Conn, header: Header, body: &Bytes) {
-        if let Some(leader) = &mut self.leader {
-            let state = State::AwaitingChange(header, body.clone());
-            conn.request = Some(Request::new(state, body.len()));
-            if leader.awaiting_change.is_empty() {
-                leader.change_due = now + CHANGE_WAIT_MS;
+/// The voters that a request depends on.
+#[derive(Debug, Clone, Copy)]
+pub enum Needs {
+    /// No particular ones.
+    Any,
+    /// A majority of all but this one, which loses its vote.
+    MajorityWithout(u64),
+    /// This one, which is to lead.
+    Successor(u64),
+}
+
+impl Needs {
+    fn of(request: &WireRequest<'_>) -> Needs {
+        match *request {
+            WireRequest::Remove { id } => Needs::MajorityWithout(id),
+            WireRequest::Assign { id, role } if Role::from_wire(role) != Some(Role::Voter) => {
+                Needs::MajorityWithout(id)
             }
-            leader.awaiting_change.insert(conn.id);
+            WireRequest::Transfer { id } => Needs::Successor(id),
+            _ => Needs::Any,
         }
     }
 }
@@ -121,26 +132,65 @@ impl Replica {
             .explain_waiting(self.now, &self.settings, &genuine);
     }
 
-    /// Wakes the sessions whose change was waiting for the one that just finished.
-    pub(crate) fn wake_waiting_changes(&mut self) {
-        let Some(leader) = &mut self.leadership.leader else {
-            return;
-        };
-        leader.change_due = self.now + CHANGE_WAIT_MS;
-        for id in leader.awaiting_change.clone() {
-            self.sessions.wake_by_id(id);
+    /// Returns why a change cannot start now, as a code and a message.
+    fn obstacle(&self, needs: Needs) -> Option<(u64, String)> {
+        let driver = &self.raft.driver;
+        let name = |id| driver.configuration().name(id);
+        let failed = ChangeError::TransferFailed;
+        match needs {
+            Needs::Successor(id) => {
+                let why = driver.unavailable(id)?;
+                Some((failed.code(), format!("{failed}: {} {why}", name(id))))
+            }
+            _ if driver.is_committing_change() => {
+                Some((ChangeError::Busy.code(), ChangeError::Busy.to_string()))
+            }
+            Needs::MajorityWithout(leaving) => {
+                let (id, why) = driver.unavailable_without(leaving)?;
+                let (leaving, needed) = (name(leaving), name(id));
+                let message = format!(
+                    "without the vote of {leaving}, the cluster would have no majority, because {needed} {why}: wait until that node votes again, or remove it first"
+                );
+                Some((ChangeError::BadRole.code(), message))
+            }
+            Needs::Any => None,
         }
     }
 
-    /// Starts a client's parked change, unless another change got in first.
+    /// Parks a client's change until nothing is in its way.
+    fn await_change(&mut self, conn: &mut Conn, header: Header, body: &Bytes, needs: Needs) {
+        // After a new connection, a healthy voter responds to the next heartbeat.
+        let wait_ms = CHANGE_WAIT_MS.max(2 * self.raft.driver.heartbeat_ms());
+        if let Some(leader) = &mut self.leadership.leader {
+            let state = State::AwaitingChange(header, body.clone(), needs);
+            conn.request = Some(Request::new(state, body.len()));
+            if leader.awaiting_change.is_empty() {
+                leader.change_due = self.now + wait_ms;
+            }
+            leader.awaiting_change.insert(conn.id);
+        }
+    }
+
+    /// Starts a client's parked change if nothing is in its way any more, and refuses it if it has waited too long.
     pub(crate) fn change_if_free(&mut self, conn: &mut Conn) {
-        if let Some(leader) = &mut self.leadership.leader
-            && !self.raft.driver.is_committing_change()
-            && let Some(State::AwaitingChange(header, body)) = conn.state()
-        {
-            let (header, body) = (*header, body.clone());
-            leader.awaiting_change.remove(&conn.id);
-            self.change_again(conn, header, &body);
+        let Some(State::AwaitingChange(header, body, needs)) = conn.state() else {
+            return;
+        };
+        let (header, body, obstacle) = (*header, body.clone(), self.obstacle(*needs));
+        let Some(leader) = &mut self.leadership.leader else {
+            return;
+        };
+        if obstacle.is_some() && self.now < leader.change_due {
+            leader.awaiting_change.insert(conn.id);
+            return;
+        }
+        leader.awaiting_change.remove(&conn.id);
+        match obstacle {
+            None => self.change_again(conn, header, &body),
+            Some((code, message)) => {
+                self.refuse(conn, code, &message);
+                self.sessions.finish_request(&self.settings, conn);
+            }
         }
     }
 
@@ -153,14 +203,12 @@ impl Replica {
         }
     }
 
-    /// Rejects parked changes when the one in progress takes too long, which means that it lacks a quorum.
-    pub(crate) fn refuse_late_changes(&mut self) {
-        let late = (self.leadership.leader.as_mut()).filter(|leader| leader.change_due <= self.now);
-        let late = late.map(|leader| std::mem::take(&mut leader.awaiting_change));
-        for id in late.unwrap_or_default() {
-            self.with(id, |node, conn| {
-                node.finish_change(conn, Err(ChangeError::Busy))
-            });
+    /// Looks at the parked changes again, since any input may have ended their wait.
+    pub(crate) fn resume_changes(&mut self) {
+        let leader = self.leadership.leader.as_mut();
+        let parked = leader.map(|leader| std::mem::take(&mut leader.awaiting_change));
+        for id in parked.unwrap_or_default() {
+            self.with(id, Replica::change_if_free);
         }
     }
 
@@ -190,9 +238,9 @@ impl Replica {
             conn.request = Some(Request::new(state, body.len()));
             return;
         }
-        let is_transfer = matches!(request, WireRequest::Transfer { .. });
-        if !is_transfer && self.raft.driver.is_committing_change() {
-            return self.leadership.await_change(self.now, conn, header, body);
+        let needs = Needs::of(request);
+        if self.obstacle(needs).is_some() {
+            return self.await_change(conn, header, body, needs);
         }
         let now = self.now;
         let text = |address: &[u8]| String::from_utf8_lossy(address).into_owned();
@@ -250,6 +298,8 @@ impl Replica {
             _ => false,
         };
         self.with_each(waits, |node, conn| node.finish_change(conn, result));
-        self.wake_waiting_changes();
+        if let Some(leader) = &mut self.leadership.leader {
+            leader.change_due = leader.change_due.max(self.now + CHANGE_WAIT_MS);
+        }
     }
 }

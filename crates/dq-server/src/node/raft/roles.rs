@@ -292,11 +292,13 @@ impl Replica {
         members.servers.iter().map(view).collect()
     }
 
-    /// Starts a change, unless it is already in progress.
+    /// Starts a change, unless it is already in progress, or the cluster would be left without a majority.
     pub(super) fn change_role(&mut self, change: RoleChange) {
         let is_same =
             |(_, other): (_, RoleChange)| (other.id, other.role) == (change.id, change.role);
-        if self.raft.members.roles.changing.is_some_and(is_same) {
+        let endangers_majority = change.role != Role::Voter
+            && (self.raft.driver.unavailable_without(change.id)).is_some();
+        if self.raft.members.roles.changing.is_some_and(is_same) || endangers_majority {
             return;
         }
         match self

@@ -16,6 +16,7 @@ use dq_wire::response::Response;
 use dq_wire::rights::Restrict;
 use dq_wire::{Params, ParamsBuf};
 
+use super::raft::membership::Needs;
 use super::sessions::connection::{Conn, Frame, READ_AHEAD_BYTES, Stage, UNASKED_BYTES};
 use super::{Output, Replica};
 use crate::exec::{Call, Source, Text, Work};
@@ -94,8 +95,8 @@ pub struct Request {
 pub enum State {
     /// Waiting for this leader to start serving. Every request that may need a leader starts here.
     AwaitingLeader(Task),
-    /// A membership change, as received, waiting for another change to commit.
-    AwaitingChange(Header, Bytes),
+    /// A membership change, as received, waiting for another change to commit or for the voters that it needs.
+    AwaitingChange(Header, Bytes, Needs),
     /// A statement of a read-only session, waiting for all earlier acknowledged writes to be applied here.
     AwaitingIndex {
         /// The work.
