@@ -111,6 +111,12 @@ fn sqlite_that_bypasses_the_library_cannot_write() {
     for name in ["new", "sub/new", "sub/logged"] {
         assert_eq!(sqlite3(&path(name), ".tables"), "", "{name}");
     }
+    let read = [
+        "sqlite3",
+        "sub/logged",
+        "SELECT count(*) FROM sqlite_schema",
+    ];
+    assert_eq!(bed.preloaded(&read).succeeds(), "0\n");
     write(&format!("{}/new", outside.path().display())).succeeds();
 }
 

@@ -3,12 +3,11 @@
 //! The mount sees no SQL. So it cannot tell whether a failed commit follows a row from `RETURNING`, after which drivers
 //! ignore the error. And SQLite ends a transaction at any I/O error, which JDBC does not notice: it goes on without one.
 
-use std::fs;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use dq_client::pages::LockOwner;
-use dq_sqlite_vfs::{Error, NOT_COMMITTED};
+use dq_sqlite_vfs::{Error, NOT_COMMITTED, has_jdbc};
 use dq_wire::codes::{AUTH, FULL, is_busy};
 
 #[derive(Default)]
@@ -27,11 +26,7 @@ impl Driver {
 
     /// Fails if a commit, which would otherwise succeed, may be a part of what the program takes for one transaction.
     pub(crate) fn check_in_step(&self) -> Result<(), Error> {
-        if !self.has_had_error.swap(false, Relaxed) {
-            return Ok(());
-        }
-        let libraries = fs::read(format!("/proc/{}/maps", self.caller.thread()));
-        if String::from_utf8_lossy(&libraries.unwrap_or_default()).contains("libsqlitejdbc") {
+        if self.has_had_error.swap(false, Relaxed) && has_jdbc(self.caller.thread()) {
             let message = "after this connection's earlier error, JDBC would commit each statement on its own";
             return Err(Error::new(NOT_COMMITTED, message));
         }

@@ -60,7 +60,7 @@ pub(crate) trait Connection {
     fn is_query_only(&self) -> bool {
         false
     }
-    /// Whether a write with `RETURNING` is committing because its driver resets it, which drops the error of that commit. This
+    /// Whether a write with `RETURNING` is committing where its driver drops the error: in a reset, or with PDO in any call. This
     /// removes the connection's trace callback, so it is only for a commit that fails.
     fn drops_commit_error(&self) -> bool {
         false

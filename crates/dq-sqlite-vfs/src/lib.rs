@@ -97,6 +97,7 @@ pub use dq_wire::PAGE_SIZE;
 use dq_wire::codes;
 pub use dq_wire::codes::{LEADERSHIP_LOST as OUTCOME_UNKNOWN, NOT_LEADER as NOT_COMMITTED};
 pub use dq_wire::pages::VersionId;
+pub use ffi::drivers::has_jdbc;
 pub use ffi::{register, register_directory, register_uris};
 pub use mounted::Mounted;
 pub use session::Session;

@@ -41,7 +41,7 @@ pub(crate) fn exit_if_dropped(error: &Error, connection: &impl Connection) {
     let _ = writeln!(
         std::io::stderr(),
         "dq: exiting, because the program would take a row from RETURNING for stored, although its commit has failed: {error}. \
-         To get an error instead, run this between BEGIN and COMMIT, or fetch all its rows: {sql:.300}"
+         To get an error instead, run this between BEGIN and COMMIT: {sql:.300}"
     );
     crate::ffi::exit_at_once()
 }

@@ -260,7 +260,7 @@ fn import_survives_a_kill_at_any_moment() {
         let mut instance = Instance::start(dir.path(), &address, &[]);
         assert_eq!(instance.ask("GET /notes", ""), r#"[[1,"old"]]"#);
         assert!(content(&dir.path().join("dq-imported")) == original);
-        assert!(file.is_dir() && !scratch.exists());
+        assert!(!file.exists() && !scratch.exists());
     }
 }
 

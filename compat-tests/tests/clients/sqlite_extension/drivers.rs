@@ -120,9 +120,10 @@ fn jdbc_stores_no_half_of_a_transaction_after_a_full_disk() {
         fill(&filler);
         let insert = "INSERT INTO filler VALUES (randomblob(500000))";
         while program.sql(insert) == "ok" && program.sql("commit()") == "ok" {}
-        program.sql("rollback()");
+        if mode == "--mount" {
+            program.sql("rollback()");
+        }
         succeed(program, &["SELECT count(*) FROM filler"]);
-        program.sql("rollback()");
 
         std::fs::remove_file(filler).expect("removed");
         testutil::retry(TIMEOUT, || bed.pool().execute("DELETE FROM filler", ()));
@@ -132,7 +133,8 @@ fn jdbc_stores_no_half_of_a_transaction_after_a_full_disk() {
             assert_eq!(program.line(), None);
             assert_eq!(program.child.wait().expect("it ends").code(), Some(137));
         } else {
-            succeed(program, &[half, "rollback()"]);
+            assert_eq!(program.sql(half), "error 9");
+            succeed(program, &["rollback()", half, "rollback()"]);
         }
         assert_eq!(bed.pool().number("SELECT count(*) FROM log"), 0);
     }
@@ -146,4 +148,29 @@ fn pdo_recovers_from_failed_transactions() {
     let directory = bed.library.parent().expect("a directory");
     php.arg(format!("-dsqlite3.extension_dir={}", directory.display()));
     check_recovery(&mut bed, php.arg(format!("{DRIVERS}/prompt.php")));
+}
+
+#[test]
+fn pdo_fetches_no_row_of_a_commit_that_fails() {
+    needs!("php");
+    let disk = or_return!(SmallDisk::mount_or_skip("64m"));
+    let options = Options::default().parent_dir(disk.path());
+    let bed = or_return!(Testbed::with(|| vec![testutil::start(Kind::Dq, options)]));
+    bed.pool().run("CREATE TABLE t (data)");
+    fill(&disk.path().join("filler"));
+    let script = "$db = new PDO('sqlite:' . $argv[1]);
+        $insert = 'INSERT INTO t VALUES (randomblob(300000)) RETURNING rowid';
+        for (;;) echo $db->query($insert)->fetchAll()[0][0], ' ';";
+    let mut exec = dq_server(["exec", "--server", bed.servers[0].address(), "--preload"]);
+    exec.arg(bed.directory.path());
+    let output = exec
+        .args(["--", "php", "-r", script])
+        .arg(bed.path())
+        .output();
+    let told = String::from_utf8(output.expect("it runs").stdout).expect("text");
+    let told = told
+        .split(' ')
+        .map_while(|id| id.parse::<i64>().ok())
+        .last();
+    assert_eq!(told, Some(bed.pool().number("SELECT count(*) FROM t")));
 }

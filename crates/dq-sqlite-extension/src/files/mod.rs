@@ -123,11 +123,17 @@ fn check_open(name: Name<'_>, flags: c_int) -> Option<String> {
         return check_change(name, follows_links);
     }
     if access == libc::O_RDWR && flags & libc::O_CREAT != 0 {
+        let database = guarded.database_of(name)?;
+        if name.path.to_bytes().ends_with(b"-wal") {
+            // Readers need a WAL too. SQLite goes on to open it for reading only, if it exists.
+            // SAFETY: the path is terminated.
+            unsafe { libc::mknodat(name.at, name.path.as_ptr(), libc::S_IFREG | 0o644, 0) };
+        }
         return Some(format!(
-            "refused to write {}, which would not be replicated. --preload needs a program that links SQLite \
+            "refused write access to {}, which would not be replicated. --preload needs a program that links SQLite \
              dynamically, uses its default VFS, keeps its environment, and has its databases directly in {}. Otherwise, \
              use --mount or --volume",
-            guarded.database_of(name)?.display(),
+            database.display(),
             guarded.directory.display()
         ));
     }

@@ -128,6 +128,7 @@ routines! {
     49 db_handle: unsafe extern "C" fn(Statement) -> Db,
     55 exec: unsafe extern "C" fn(Db, Text, Option<RowCallback>, *mut c_void, *mut *mut c_char) -> c_int,
     60 get_autocommit: unsafe extern "C" fn(Db) -> c_int,
+    64 interrupt: unsafe extern "C" fn(Db),
     69 mprintf: unsafe extern "C" fn(Text, ...) -> *mut c_char,
     127 file_control: unsafe extern "C" fn(Db, Text, c_int, *mut c_void) -> c_int,
     135 open_v2: unsafe extern "C" fn(Text, *mut Db, c_int, Text) -> c_int,

@@ -1,7 +1,7 @@
 //! Queries about the connection that is calling the VFS, and its busy handler.
 
 use super::abi::{self, Api, Db, Text};
-use super::{file, rollback, stepping};
+use super::{drivers, file, rollback, stepping};
 use crate::database::{Connection, Statement};
 use dq_wire::sql::{begins_with, pattern, words};
 use std::cell::Cell;
@@ -134,7 +134,8 @@ impl Connection for Caller {
     fn drops_commit_error(&self) -> bool {
         // SAFETY: the connection is valid.
         let is_stepping = |db| unsafe { stepping::is_stepping(self.api, db) };
-        self.running_returning().is_some() && !self.db().is_some_and(is_stepping)
+        self.running_returning().is_some()
+            && (drivers::has_pdo() || !self.db().is_some_and(is_stepping))
     }
 
     fn is_query_only(&self) -> bool {

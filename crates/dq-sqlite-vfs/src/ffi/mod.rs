@@ -2,6 +2,7 @@
 
 mod abi;
 mod connection;
+pub(crate) mod drivers;
 mod file;
 mod rollback;
 pub(crate) mod self_test;

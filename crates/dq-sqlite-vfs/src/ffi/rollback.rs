@@ -7,6 +7,8 @@
 //! `ROLLBACK TO` gets its savepoint in the same way. The driver then goes on with the outer transaction, whose first half is
 //! gone. So what it has is a *stand-in*, which is rolled back just before any statement that could commit it.
 //!
+//! Until the `ROLLBACK`, a write of JDBC would commit on its own although the program can still roll back. So it is interrupted.
+//!
 //! SQLite has one such callback for each connection, and no way to read it, so the application loses its own. The
 //! authorizer would work too, but the application's may guard something.
 //!
@@ -14,7 +16,8 @@
 //! is installed meanwhile is therefore called for the application's events.
 
 use super::abi::{self, Api, Db, Statement, Text};
-use crate::codes;
+use super::drivers::has_jdbc;
+use crate::{Error, codes};
 use dq_wire::sql::Effect;
 use std::ffi::{CStr, CString, c_int, c_uint, c_void};
 use std::ptr;
@@ -56,6 +59,14 @@ unsafe extern "C" fn before_statement(
             return 0;
         };
         let effect = Effect::of(&CStr::from_ptr(sql).to_string_lossy());
+        let has_ended = (api.get_autocommit)(db) != 0;
+        let writes_alone =
+            effect == Effect::None && has_ended && (api.stmt_readonly)(statement) == 0;
+        if writes_alone && has_jdbc(std::process::id()) {
+            let message = "refused a write, because an earlier error has ended this connection's transaction: roll back first";
+            api.report(&Error::new(codes::INTERRUPT, message));
+            (api.interrupt)(db);
+        }
         if matches!(effect, Effect::None | Effect::Savepoint(_)) {
             return 0;
         }
@@ -65,7 +76,6 @@ unsafe extern "C" fn before_statement(
                 |sql: CString| (api.exec)(db, sql.as_ptr(), None, ptr::null_mut(), ptr::null_mut());
             CString::new(sql).map(exec) == Ok(codes::OK)
         };
-        let has_ended = (api.get_autocommit)(db) != 0;
         // Only SQLite knows whether that savepoint is still there, after whatever has failed since.
         let is_stand_in = || !has_ended && run("ROLLBACK TO dq_stand_in");
         // If a BEGIN or a SAVEPOINT fails, so does the driver's statement.

@@ -49,6 +49,10 @@ fn may_be_database(path: &Path) -> bool {
     path.metadata().is_ok_and(|file| {
         // A service's binary often has the name of its database.
         let is_program = path.extension().is_none() && file.mode() & 0o100 != 0;
-        file.is_file() && file.len() > 0 && file.len().is_multiple_of(512) && !is_program
+        // A single page holds no tables, and `import_if_present` leaves such a file in place.
+        file.is_file()
+            && file.len() > PAGE_SIZE as u64
+            && file.len().is_multiple_of(512)
+            && !is_program
     })
 }

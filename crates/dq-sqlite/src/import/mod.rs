@@ -29,8 +29,8 @@ const BUSY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Loads the SQLite file at `path` into a database that has no tables, and returns whether this call has loaded it.
 ///
 /// The import is one transaction. It includes the file's WAL, and converts any page size. Afterwards the file moves,
-/// unchanged, to the subdirectory `dq-imported` of its directory. A directory takes its place, so that a job that still
-/// backs up the old path fails.
+/// unchanged, to the subdirectory `dq-imported` of its directory. A directory `NAME-wal` keeps SQLite from opening the old path, so
+/// that a job that still backs it up fails.
 ///
 /// Once the database has tables, the file need not exist, so the call can stay in your start-up code. Until then, a
 /// missing file is an error. For a service that can also start without data, use [`import_if_present`].
@@ -107,7 +107,6 @@ fn import_file(
 ) -> Result<bool, Error> {
     let is_imported = placeholder::exists(path);
     let size = match path.metadata() {
-        _ if is_imported => None,
         Err(error) if error.kind() == io::ErrorKind::NotFound => None,
         file => Some(file.map_err(io_error)?.len()),
     };
@@ -117,16 +116,15 @@ fn import_file(
         catch_up(node)?;
     }
     match (size, has_tables(&local)) {
-        // Without a placeholder, any tool that looks at the old path leaves an empty file there.
+        // A tool that opens the old path with SQLite leaves an empty file there.
         (None | Some(0), true) => {
             placeholder::create_if_moved(path);
             return Ok(false);
         }
-        (None, false) if is_imported => {
+        (None | Some(0), false) if is_imported => {
             let message = format!(
                 "it has been imported before, but the database {database:?} has no tables: check the node's directory \
-                 and its peers, or restore a backup. To start over, delete that directory, and take the file back \
-                 from {ORIGINALS}"
+                 and its peers, or restore a backup. To start over, take the file back from {ORIGINALS}"
             );
             return Err(Error::new(SQLITE_CANTOPEN, message));
         }
@@ -138,12 +136,12 @@ fn import_file(
     catch_up(node)?;
     // A WAL is next to the target of a link.
     let path = match path.canonicalize() {
-        _ if placeholder::exists(path) => return Ok(false),
         Err(error) if error.kind() == io::ErrorKind::NotFound && has_tables(&local) => {
             return Ok(false);
         }
         path => path.map_err(io_error)?,
     };
+    placeholder::remove(&path).map_err(io_error)?;
     let image = Image::of(&path)?;
     if !has_schema(image.first_page()) {
         if has_tables(&local) {

@@ -226,22 +226,30 @@ fn import_of_nothing_fails_until_the_database_has_tables() {
 fn old_path_cannot_be_backed_up_after_the_import() {
     let (cluster, dir) = (Cluster::start(1, |node| node), crashed_after(DATA));
     let (node, path) = (cluster.node(0), dir.path().join("app.db"));
-    let is_occupied = || Connection::open(&path).is_err() && fs::read(&path).is_err();
+    let fails_jobs = || {
+        let is_free = path.symlink_metadata().is_err();
+        let db = Connection::open(&path).unwrap();
+        is_free && db.execute_batch("VACUUM INTO ':memory:'").is_err()
+    };
     assert_eq!(import_if_present(node, "db", &path), Ok(true));
-    assert!(is_occupied());
+    assert!(fails_jobs());
     // As after the loss of the node's directory.
     let error = import_if_present(node, "other", &path).unwrap_err();
     assert_contains!(error.message, "has been imported before");
 
-    // A kill or an earlier release has left the path free, and a job may have put an empty file there.
+    // A kill or an earlier release has left no placeholder, and a job may have left an empty file.
     for has_file in [false, true] {
-        fs::remove_dir_all(&path).unwrap();
-        if has_file {
-            fs::write(&path, "").unwrap();
+        fs::remove_dir_all(dir.path().join("app.db-wal")).unwrap();
+        if !has_file {
+            fs::remove_file(&path).unwrap();
         }
         assert_eq!(import(node, "db", &path), Ok(false));
-        assert!(is_occupied());
+        assert!(fails_jobs());
     }
+
+    fs::copy(dir.path().join("dq-imported/app.db"), &path).unwrap();
+    fs::remove_dir_all(dir.path().join("dq-imported")).unwrap();
+    assert!(import_if_present(node, "other", &path).is_ok());
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! `--preload`: finds the SQLite files that the program writes without the library, as a static binary does.
 //!
 //! The library refuses such writes in the processes that have it. Here, only the files are to be seen, and a new one may
-//! also be an upload or a backup. So a file counts if it changes in place, or if the program shows no use of dq.
+//! also be an upload or a backup. So a file counts if it changes as by a commit, or if the program shows no use of dq.
 
 use std::collections::{HashMap, VecDeque};
 use std::fs::{self, File};
@@ -17,7 +17,8 @@ use nix::time::ClockId;
 use super::import::ORIGINALS;
 use crate::Result;
 
-/// How many entries of subdirectories a scan looks at. They may hold any number of uploads.
+/// How many entries of subdirectories a scan looks at, since they may hold any number of uploads. The last scan of a
+/// program that has never used dq looks at all.
 const NESTED_MAX: usize = 1000;
 
 pub(super) struct Bypasses {
@@ -31,12 +32,16 @@ struct Seen {
     stamp: Stamp,
     /// Whether it was written since the start, and not there before.
     is_new: bool,
+    /// Whether it has changed as by a commit.
+    has_commits: bool,
 }
 
 struct Stamp {
     /// A file system reuses an inode at once.
     identity: (u64, Option<SystemTime>),
     modified: SystemTime,
+    /// Whether its directory has changed since, as when SQLite deletes a journal or a WAL. A copy over the file does not.
+    may_have_had_journal: bool,
     is_complete_in_wal_mode: bool,
     /// A commit raises it, except in WAL mode.
     counter: u32,
@@ -45,19 +50,23 @@ struct Stamp {
 }
 
 impl Stamp {
-    /// Returns whether SQLite has written to the file since `old`, rather than a copy that was in progress.
+    /// Returns whether SQLite seems to have written to the file since `old`, rather than a copy.
     fn has_commits_since(&self, old: &Stamp) -> bool {
         // A connection that has closed since has left no WAL.
         let is_checkpointed = old.is_complete_in_wal_mode && self.modified > old.modified;
-        self.counter != old.counter || self.wal.is_some() && self.wal != old.wal || is_checkpointed
+        self.may_have_had_journal && (self.counter != old.counter || is_checkpointed)
     }
 }
 
 impl Bypasses {
     /// Notes the files that are there before the program starts.
     pub(super) fn new(directory: &Path) -> Result<Bypasses> {
-        let is_new = false;
-        let files = scan(directory).map(|(path, stamp)| (path, Seen { stamp, is_new }));
+        let seen = |stamp| Seen {
+            stamp,
+            is_new: false,
+            has_commits: false,
+        };
+        let files = scan(directory, NESTED_MAX).map(|(path, stamp)| (path, seen(stamp)));
         Ok(Bypasses {
             directory: directory.to_owned(),
             files: files.collect(),
@@ -68,36 +77,56 @@ impl Bypasses {
     /// Fails if the program has bypassed dq. `is_used` tells whether it has opened a replicated database.
     pub(super) fn check(&mut self, is_used: bool, has_ended: bool) -> Result<()> {
         let before = std::mem::take(&mut self.files);
-        for (path, stamp) in scan(&self.directory) {
+        let nested_max = if has_ended && !is_used {
+            usize::MAX
+        } else {
+            NESTED_MAX
+        };
+        for (path, stamp) in scan(&self.directory, nested_max) {
             let seen = before.get(&path);
             let seen = seen.filter(|it| it.stamp.identity == stamp.identity);
-            let has_commits = seen.is_some_and(|it| stamp.has_commits_since(&it.stamp));
+            let is_logging =
+                seen.is_some_and(|it| stamp.wal.is_some() && stamp.wal != it.stamp.wal);
+            let has_commits =
+                seen.is_some_and(|it| it.has_commits || stamp.has_commits_since(&it.stamp));
             let is_new = seen.map_or(stamp.modified >= self.start, |it| it.is_new);
             let is_at_top = path.parent() == Some(&self.directory);
             // Killing a program takes more evidence than changing its exit status.
             let is_suspect = if has_ended {
-                is_at_top || !is_used
+                has_commits || is_new && (is_at_top || !is_used)
             } else {
-                is_at_top && !is_used
+                !is_used && (has_commits || is_new && is_at_top)
             };
-            if has_commits || is_new && is_suspect {
+            if is_logging || is_suspect {
                 bail!(
                     "{} was written as an ordinary SQLite file, which is not replicated. --preload needs a program that \
                      links SQLite dynamically, keeps its environment, and has its databases directly in {}: use --mount \
-                     or --volume, and load the file with --import",
+                     or --volume, and load the file with --import. If it is just a copy, keep it in a subdirectory",
                     path.display(),
                     self.directory.display()
                 );
             }
-            self.files.insert(path, Seen { stamp, is_new });
+            if has_ended && is_new {
+                log::warn!("the new SQLite file {} is not replicated", path.display());
+            }
+            self.files.insert(
+                path,
+                Seen {
+                    stamp,
+                    is_new,
+                    has_commits,
+                },
+            );
         }
         Ok(())
     }
 }
 
-fn scan(directory: &Path) -> impl Iterator<Item = (PathBuf, Stamp)> + use<> {
+fn scan(directory: &Path, nested_max: usize) -> impl Iterator<Item = (PathBuf, Stamp)> + use<> {
     let top = stubs::ordinary_databases(directory).unwrap_or_default();
-    let paths = top.into_iter().chain(nested_databases(directory));
+    let paths = top
+        .into_iter()
+        .chain(nested_databases(directory, nested_max));
     paths.filter_map(|path| stamp(&path).map(|stamp| (path, stamp)))
 }
 
@@ -110,9 +139,11 @@ fn stamp(path: &Path) -> Option<Stamp> {
     let page_size = u64::from(header[16]) << 8 | u64::from(header[17]) << 16;
     let is_complete = metadata.len() >= page_size * u64::from(field(PAGE_COUNT));
     let wal = with_suffix(path, "-wal").metadata().ok();
+    let modified = metadata.modified().ok()?;
     Some(Stamp {
         identity: (metadata.ino(), metadata.created().ok()),
-        modified: metadata.modified().ok()?,
+        modified,
+        may_have_had_journal: path.parent()?.metadata().ok()?.modified().ok()? >= modified,
         is_complete_in_wal_mode: is_complete && header[FORMAT] == sqlite_header::PREFIX[FORMAT],
         counter: field(CHANGE_COUNTER),
         wal: wal
@@ -122,12 +153,12 @@ fn stamp(path: &Path) -> Option<Stamp> {
 }
 
 /// Returns the SQLite files in subdirectories, searching the nearest first.
-fn nested_databases(directory: &Path) -> Vec<PathBuf> {
+fn nested_databases(directory: &Path, mut left: usize) -> Vec<PathBuf> {
     let entries = |path: &Path| fs::read_dir(path).into_iter().flatten().flatten();
     let is_directory = |entry: &fs::DirEntry| entry.file_type().is_ok_and(|it| it.is_dir());
     let top = entries(directory).filter(|it| is_directory(it) && it.file_name() != ORIGINALS);
     let mut queue: VecDeque<PathBuf> = top.map(|it| it.path()).collect();
-    let (mut found, mut left) = (Vec::new(), NESTED_MAX);
+    let mut found = Vec::new();
     while let Some(next) = queue.pop_front().filter(|_| left > 0) {
         for entry in entries(&next).take(left) {
             left -= 1;

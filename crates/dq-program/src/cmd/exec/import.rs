@@ -51,7 +51,12 @@ pub(super) fn check_is_done(exec: &Exec, directory: &Path, existing: &[String]) 
         match restore::has_schema(&exec.target, format!("{}{name}", exec.prefix)) {
             Ok(false) => {}
             // The certificate may not be allowed to read it.
-            Ok(true) | Err(_) => return Ok(()),
+            Ok(true) | Err(_) => {
+                log::info!(
+                    "--import found no SQLite files, and takes the cluster's database {name:?} for an earlier import"
+                );
+                return Ok(());
+            }
         }
     }
     bail!(

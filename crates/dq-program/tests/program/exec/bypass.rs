@@ -31,6 +31,10 @@ fn program_that_has_bypassed_dq_does_not_succeed() {
     for (before, name) in [
         ("", "new"),
         ("", "sub/new"),
+        (
+            "mkdir db/sub/far; (cd db/sub; seq 1200 | xargs touch)",
+            "sub/far/new",
+        ),
         (USE_DQ, "new"),
         (USE_DQ, "sub/plain"),
         (USE_DQ, "sub/logged"),
@@ -64,7 +68,8 @@ fn uploads_and_readers_of_other_sqlite_files_are_left_alone() {
     // The upload pauses for a scan.
     let script = format!(
         "{USE_DQ}; cd db/sub; LD_PRELOAD= sqlite3 logged 'SELECT * FROM t'; sqlite3 plain 'SELECT * FROM t'
-         (head -c 5000; sleep 3; cat) <logged >upload"
+         (head -c 5000; sleep 3; cat) <logged >upload
+         sleep 1; cp logged plain"
     );
     machine(&server).sh(&[], &script).succeeds();
 }
