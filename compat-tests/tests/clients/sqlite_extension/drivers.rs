@@ -133,6 +133,7 @@ fn jdbc_stores_no_half_of_a_transaction_after_a_full_disk() {
             assert_eq!(program.line(), None);
             assert_eq!(program.child.wait().expect("it ends").code(), Some(137));
         } else {
+            assert_eq!(program.sql("SAVEPOINT s"), "error 9");
             assert_eq!(program.sql(half), "error 9");
             succeed(program, &["rollback()", half, "rollback()"]);
         }

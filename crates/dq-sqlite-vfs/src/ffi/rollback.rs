@@ -60,10 +60,14 @@ unsafe extern "C" fn before_statement(
         };
         let effect = Effect::of(&CStr::from_ptr(sql).to_string_lossy());
         let has_ended = (api.get_autocommit)(db) != 0;
-        let writes_alone =
-            effect == Effect::None && has_ended && (api.stmt_readonly)(statement) == 0;
-        if writes_alone && has_jdbc(std::process::id()) {
-            let message = "refused a write, because an earlier error has ended this connection's transaction: roll back first";
+        let may_write = match effect {
+            Effect::None => (api.stmt_readonly)(statement) == 0,
+            // Its RELEASE would commit.
+            Effect::Savepoint(_) => true,
+            _ => false,
+        };
+        if may_write && has_ended && has_jdbc(std::process::id()) {
+            let message = "refused a write, because an earlier error has ended this connection's transaction: roll back, or open a new connection";
             api.report(&Error::new(codes::INTERRUPT, message));
             (api.interrupt)(db);
         }

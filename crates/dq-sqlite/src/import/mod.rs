@@ -124,7 +124,8 @@ fn import_file(
         (None | Some(0), false) if is_imported => {
             let message = format!(
                 "it has been imported before, but the database {database:?} has no tables: check the node's directory \
-                 and its peers, or restore a backup. To start over, take the file back from {ORIGINALS}"
+                 and its peers, or restore a backup. Otherwise, {}",
+                way_back(path)
             );
             return Err(Error::new(SQLITE_CANTOPEN, message));
         }
@@ -141,7 +142,11 @@ fn import_file(
         }
         path => path.map_err(io_error)?,
     };
-    placeholder::remove(&path).map_err(io_error)?;
+    if placeholder::exists(&path) {
+        // The file may have come back without its WAL, which this directory keeps out.
+        let message = format!("it has been imported before: {}", way_back(&path));
+        return Err(Error::new(SQLITE_CANTOPEN, message));
+    }
     let image = Image::of(&path)?;
     if !has_schema(image.first_page()) {
         if has_tables(&local) {
@@ -162,6 +167,13 @@ fn import_file(
     catch_up(node)
         .map_err(|error| context("the cluster has its data, but this node lags", error))?;
     Ok(true)
+}
+
+fn way_back(path: &Path) -> String {
+    format!(
+        "to start over, delete the directory {}, and take the file back from {ORIGINALS}, with its -wal file if it has one",
+        placeholder::of(path).display()
+    )
 }
 
 fn store(node: &Node, database: &str, mut image: Image) -> Result<(), Error> {

@@ -14,20 +14,12 @@ const NOTE: &str = "moved-to-dq.txt";
 const TEXT: &str = "The SQLite database that was beside this directory is now replicated by dq. Back it up with `dq-server backup`.\n\
     This directory makes jobs that still use the file fail. The file, as it was at the import, is in ../dq-imported.\n";
 
-fn of(path: &Path) -> PathBuf {
+pub(super) fn of(path: &Path) -> PathBuf {
     with_suffix(path, "-wal")
 }
 
 pub(super) fn exists(path: &Path) -> bool {
     of(path).join(NOTE).exists()
-}
-
-/// Makes way for a database that somebody has put at the path since.
-pub(super) fn remove(path: &Path) -> io::Result<()> {
-    if exists(path) {
-        fs::remove_dir_all(of(path))?;
-    }
-    Ok(())
 }
 
 /// Creates the directory if an import has moved the file away, and deletes an empty file that a job has left at the path.

@@ -248,8 +248,8 @@ fn old_path_cannot_be_backed_up_after_the_import() {
     }
 
     fs::copy(dir.path().join("dq-imported/app.db"), &path).unwrap();
-    fs::remove_dir_all(dir.path().join("dq-imported")).unwrap();
-    assert!(import_if_present(node, "other", &path).is_ok());
+    let error = import_if_present(node, "other", &path).unwrap_err();
+    assert_contains!(error.message, "with its -wal file");
 }
 
 #[test]

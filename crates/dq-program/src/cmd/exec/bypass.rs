@@ -32,7 +32,9 @@ struct Seen {
     stamp: Stamp,
     /// Whether it was written since the start, and not there before.
     is_new: bool,
-    /// Whether it has changed as by a commit.
+    /// Whether it has changed in place.
+    has_changed: bool,
+    /// Whether its directory has changed with it, which suggests a commit.
     has_commits: bool,
 }
 
@@ -50,11 +52,11 @@ struct Stamp {
 }
 
 impl Stamp {
-    /// Returns whether SQLite seems to have written to the file since `old`, rather than a copy.
-    fn has_commits_since(&self, old: &Stamp) -> bool {
+    /// Returns whether the file has changed since `old`, other than by a copy that was in progress.
+    fn has_changed_since(&self, old: &Stamp) -> bool {
         // A connection that has closed since has left no WAL.
         let is_checkpointed = old.is_complete_in_wal_mode && self.modified > old.modified;
-        self.may_have_had_journal && (self.counter != old.counter || is_checkpointed)
+        self.counter != old.counter || is_checkpointed
     }
 }
 
@@ -64,6 +66,7 @@ impl Bypasses {
         let seen = |stamp| Seen {
             stamp,
             is_new: false,
+            has_changed: false,
             has_commits: false,
         };
         let files = scan(directory, NESTED_MAX).map(|(path, stamp)| (path, seen(stamp)));
@@ -87,13 +90,15 @@ impl Bypasses {
             let seen = seen.filter(|it| it.stamp.identity == stamp.identity);
             let is_logging =
                 seen.is_some_and(|it| stamp.wal.is_some() && stamp.wal != it.stamp.wal);
+            let changes = seen.is_some_and(|it| stamp.has_changed_since(&it.stamp));
+            let has_changed = changes || seen.is_some_and(|it| it.has_changed);
             let has_commits =
-                seen.is_some_and(|it| it.has_commits || stamp.has_commits_since(&it.stamp));
+                changes && stamp.may_have_had_journal || seen.is_some_and(|it| it.has_commits);
             let is_new = seen.map_or(stamp.modified >= self.start, |it| it.is_new);
             let is_at_top = path.parent() == Some(&self.directory);
             // Killing a program takes more evidence than changing its exit status.
             let is_suspect = if has_ended {
-                has_commits || is_new && (is_at_top || !is_used)
+                has_commits || is_new && is_at_top || !is_used && (is_new || has_changed)
             } else {
                 !is_used && (has_commits || is_new && is_at_top)
             };
@@ -114,6 +119,7 @@ impl Bypasses {
                 Seen {
                     stamp,
                     is_new,
+                    has_changed,
                     has_commits,
                 },
             );

@@ -31,6 +31,7 @@ fn program_that_has_bypassed_dq_does_not_succeed() {
     for (before, name) in [
         ("", "new"),
         ("", "sub/new"),
+        ("", "sub/plain -cmd 'PRAGMA journal_mode = MEMORY'"),
         (
             "mkdir db/sub/far; (cd db/sub; seq 1200 | xargs touch)",
             "sub/far/new",
@@ -42,7 +43,8 @@ fn program_that_has_bypassed_dq_does_not_succeed() {
         let script = format!("{before}\n{}", write(name));
         let (status, text) = machine(&server).sh(&[], &script).ends();
         assert_eq!(status, Some(125), "{script}: {text}");
-        assert_contains!(text, &format!("db/{name} {MESSAGE}"));
+        let file = name.split(' ').next().expect("a name");
+        assert_contains!(text, &format!("db/{file} {MESSAGE}"));
     }
 }
 
