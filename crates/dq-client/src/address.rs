@@ -33,6 +33,9 @@ use crate::leader::deadline;
 use crate::names::{Names, OldAddresses, is_name, pinned};
 use crate::signals::Uninterrupted;
 
+/// How long a connection attempt runs alone before the name's next address is tried beside it.
+const ATTEMPT_DELAY: Duration = Duration::from_millis(100);
+
 /// How often a connection attempt checks whether a lookup has brought other addresses.
 const MOVE_CHECK: Duration = Duration::from_millis(10);
 
@@ -362,65 +365,74 @@ pub fn connect_tcp(address: &str, timeout: Duration) -> io::Result<Socket> {
 /// Returns whether a connection attempt has become pointless.
 type GivesUp<'a> = &'a dyn Fn() -> bool;
 
-/// Connects to the first address that accepts. Each attempt gets an equal share of the remaining time, because a
-/// firewall or a broken IPv6 route can drop packets silently instead of refusing the connection.
+/// Connects to the first address that accepts. The attempts overlap as in RFC 8305, because a firewall or a broken IPv6 route
+/// can drop packets silently instead of refusing the connection.
 fn connect_any(
     addresses: &[SocketAddr],
     deadline: Instant,
     gives_up: Option<GivesUp<'_>>,
 ) -> io::Result<Socket> {
-    let mut last_error = io::Error::from(io::ErrorKind::NotFound);
-    for (address, untried) in addresses.iter().zip((1..=addresses.len() as u32).rev()) {
-        let part = deadline.saturating_duration_since(Instant::now()) / untried;
-        if part.is_zero() {
+    let (mut untried, mut pending) = (addresses.iter(), Vec::new());
+    let (mut last_error, mut next_at) = (io::Error::from(io::ErrorKind::NotFound), Instant::now());
+    loop {
+        let now = Instant::now();
+        let left = deadline.saturating_duration_since(now);
+        if untried.len() == 0 && pending.is_empty() {
+            return Err(last_error);
+        }
+        if left.is_zero() {
             return Err(io::ErrorKind::TimedOut.into());
         }
-        let connected = new_socket(Domain::for_address(*address)).and_then(|socket| {
-            match gives_up {
-                None => socket.connect_timeout(&(*address).into(), part)?,
-                Some(gives_up) => connect_unless(&socket, *address, part, gives_up)?,
+        if let Some(address) = (pending.is_empty() || now >= next_at)
+            .then(|| untried.next())
+            .flatten()
+        {
+            // Even a short timeout leaves each address its share.
+            next_at = now + ATTEMPT_DELAY.min(left / (untried.len() as u32 + 1));
+            match begin_connect(*address) {
+                Ok(socket) => pending.push(socket),
+                Err(error) => last_error = error,
             }
-            Ok(socket)
+            continue;
+        }
+        let mut pause = left.min(if gives_up.is_some() {
+            MOVE_CHECK
+        } else {
+            ATTEMPT_DELAY
         });
-        match connected {
-            Ok(socket) => return Ok(socket),
-            Err(error) => last_error = error,
+        if untried.len() > 0 {
+            pause = pause.min(next_at - now);
+        }
+        let ended = first_writable(&pending, pause)?.map(|at| pending.remove(at));
+        match ended.map(|socket| (socket.take_error(), socket)) {
+            Some((Ok(None), socket)) => return socket.set_nonblocking(false).map(|()| socket),
+            Some((Ok(Some(error)) | Err(error), _)) => last_error = error,
+            None if gives_up.is_some_and(|it| it()) => return Err(io::ErrorKind::TimedOut.into()),
+            None => {}
         }
     }
-    Err(last_error)
 }
 
-/// Like [`Socket::connect_timeout`], but can end early.
-fn connect_unless(
-    socket: &Socket,
-    address: SocketAddr,
-    timeout: Duration,
-    gives_up: GivesUp<'_>,
-) -> io::Result<()> {
-    let deadline = deadline(timeout);
+fn begin_connect(address: SocketAddr) -> io::Result<Socket> {
+    let socket = new_socket(Domain::for_address(address))?;
     socket.set_nonblocking(true)?;
     match socket.connect(&address.into()) {
-        Err(error) if error.raw_os_error() == Some(Errno::EINPROGRESS as i32) => {}
-        connected => connected?,
+        Err(error) if error.raw_os_error() != Some(Errno::EINPROGRESS as i32) => Err(error),
+        _ => Ok(socket),
     }
-    loop {
-        let left = deadline.saturating_duration_since(Instant::now());
-        if left.is_zero() || gives_up() {
-            return Err(io::ErrorKind::TimedOut.into());
-        }
-        let pause = left.min(MOVE_CHECK).as_micros().div_ceil(1000) as u16;
-        match poll(
-            &mut [PollFd::new(socket.as_fd(), PollFlags::POLLOUT)],
-            pause,
-        ) {
-            Ok(0) | Err(Errno::EINTR) => {}
-            Ok(_) => break,
-            Err(error) => return Err(error.into()),
-        }
-    }
-    match socket.take_error()? {
-        Some(error) => Err(error),
-        None => socket.set_nonblocking(false),
+}
+
+/// Waits briefly for one of these connection attempts to end, and returns its position.
+fn first_writable(sockets: &[Socket], pause: Duration) -> io::Result<Option<usize>> {
+    let mut polled = Vec::from_iter(
+        sockets
+            .iter()
+            .map(|it| PollFd::new(it.as_fd(), PollFlags::POLLOUT)),
+    );
+    match poll(&mut polled, pause.as_micros().div_ceil(1000) as u16) {
+        Ok(_) => Ok(polled.iter().position(|it| it.any() != Some(false))),
+        Err(Errno::EINTR) => Ok(None),
+        Err(error) => Err(error.into()),
     }
 }
 
@@ -555,7 +567,7 @@ mod tests {
         let (silent_address, _sockets) = silent();
         let listener = TcpListener::bind("127.0.0.1:0").expect("bound");
         let addresses = [silent_address, listener.local_addr().expect("bound")];
-        let connected = connect_any(&addresses, Instant::now() + Duration::from_secs(2), None);
+        let connected = connect_any(&addresses, deadline(Duration::from_secs(86_400)), None);
         let peer = connected.expect("the second answers").peer_addr();
         assert_eq!(peer.expect("connected").as_socket(), Some(addresses[1]));
     }

@@ -132,7 +132,7 @@
 //!   has taken over. A request that is merely slow is left to run.
 //! - Data from a server never causes a panic, and memory use is bounded by the amount of data received.
 
-#![forbid(unsafe_code)]
+#![deny(unsafe_code)]
 
 // The layers of this crate:
 //

@@ -38,10 +38,12 @@ const CURRENT_FOR: Duration = Duration::from_secs(2);
 const SLOW: Duration = Duration::from_secs(1);
 
 /// How often each member is looked up ahead of need. In a large cluster, the lookups are at least `SPACING` apart on average.
+/// Clients ask less often, since there may be any number of them.
 const REFRESH: Duration = Duration::from_secs(5);
+const CLIENT_REFRESH: Duration = Duration::from_secs(30);
 const SPACING: Duration = Duration::from_millis(500);
 
-/// How soon a failed lookup is repeated: ahead of need, and while a connection is waiting for an old address.
+/// How soon a failed lookup is repeated: by a node ahead of need, and while a connection is waiting for an old address.
 const RETRY_AHEAD: Duration = Duration::from_secs(1);
 const RETRY: Duration = Duration::from_millis(100);
 
@@ -84,8 +86,8 @@ struct Shared {
     table: Mutex<Table>,
     finished: Condvar,
     look_up: Arc<LookUp>,
-    /// Also warn of names that have never resolved. A client leaves those to its errors.
-    logs_all: bool,
+    /// A node also warns of names that have never resolved. A client leaves those to its errors.
+    is_of_node: bool,
 }
 
 #[derive(Default)]
@@ -144,12 +146,12 @@ impl Names {
         }
     }
 
-    pub(crate) fn with(look_up: Arc<LookUp>, logs_all: bool) -> Names {
+    pub(crate) fn with(look_up: Arc<LookUp>, is_of_node: bool) -> Names {
         let shared = Shared {
             table: Mutex::default(),
             finished: Condvar::new(),
             look_up,
-            logs_all,
+            is_of_node,
         };
         Names {
             shared: Arc::new(shared),
@@ -169,12 +171,16 @@ impl Names {
     /// Starts the lookups that are due for these members. It does not wait for them.
     pub fn look_ahead<'a>(&self, members: impl IntoIterator<Item = &'a str>) {
         let names = Vec::from_iter(members.into_iter().filter(|it| is_name(it)));
-        let refresh = REFRESH.max(SPACING * names.len().min(NAMES_MAX) as u32);
+        let spaced = SPACING * names.len().min(NAMES_MAX) as u32;
+        let (refresh, retry) = match self.shared.is_of_node {
+            true => (REFRESH.max(spaced), RETRY_AHEAD),
+            false => (CLIENT_REFRESH.max(spaced), CLIENT_REFRESH.max(spaced)),
+        };
         for name in names {
             let mut table = self.table();
             let is_due = table.entries.get(name).is_none_or(|entry| {
                 let has_failed = entry.failure.is_some();
-                entry.ended.elapsed() >= if has_failed { RETRY_AHEAD } else { refresh }
+                entry.ended.elapsed() >= if has_failed { retry } else { refresh }
             });
             if is_due {
                 self.start(&mut table, name);
@@ -301,6 +307,7 @@ impl Names {
 
 /// Looks up `name`, and then those in the queue, unless their owner has gone.
 fn work(shared: &Weak<Shared>, look_up: &LookUp, name: String) {
+    reset_resolver();
     let mut next = Some(name);
     while let Some(name) = next {
         let result = look_up(&name);
@@ -326,7 +333,7 @@ impl Shared {
             return;
         };
         let last = entry.addresses.first().map(SocketAddr::ip);
-        if entry.is_logged || !entry.is_failing(SLOW) || last.is_none() && !self.logs_all {
+        if entry.is_logged || !entry.is_failing(SLOW) || last.is_none() && !self.is_of_node {
             return;
         }
         entry.is_logged = true;
@@ -421,6 +428,17 @@ fn literal(address: &str) -> Option<SocketAddr> {
         ))
     };
     address.parse().ok().or_else(without_port)
+}
+
+/// In a forked child, a new thread can inherit glibc's resolver from a lookup that was running in the parent. All children
+/// would share its socket, and take each other's answers.
+fn reset_resolver() {
+    #[cfg(all(target_os = "linux", target_env = "gnu"))]
+    #[allow(unsafe_code, reason = "no crate wraps it")]
+    // SAFETY: it takes no arguments, and only changes the state of this thread.
+    unsafe {
+        nix::libc::res_init();
+    }
 }
 
 fn ask_system(address: &str) -> io::Result<Vec<SocketAddr>> {

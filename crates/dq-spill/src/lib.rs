@@ -13,7 +13,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::{io, process};
 
 use nix::sys::resource::{Resource, getrlimit};
-use xxhash_rust::xxh3::xxh3_64;
+
+pub mod hash;
 
 /// A file that is deleted when it is closed. The errors of its reads and writes name its directory.
 #[derive(Debug)]
@@ -30,7 +31,7 @@ pub struct Checksum(pub u32);
 
 impl Checksum {
     fn of(data: &[u8]) -> Checksum {
-        Checksum(xxh3_64(data) as u32)
+        Checksum(hash::xxh3(0, data) as u32)
     }
 }
 

@@ -286,6 +286,8 @@ impl PageClient {
     fn connect_to_any(&self, until: Instant) -> crate::Result<Conn> {
         let mut addresses = self.roster().addresses()?;
         self.health().rank(&mut addresses);
+        // The last address of a name that is gone is likely to be silent.
+        addresses.sort_by_cached_key(|it| self.config().names.trouble(it).is_some());
         let mut last = Error::new(ErrorKind::Closed, "the node store is empty");
         let (mut refusal, mut stranger, mut has_timed_out) = (None, None, false);
         for address in addresses {

@@ -18,7 +18,8 @@ use crate::{Member, Role, lock};
 /// How long the other addresses get to respond, and how long their responses count.
 const PATIENCE: Duration = Duration::from_secs(1);
 
-/// How long they get once half of the addresses have confirmed the server. The rest have usually been retired, and are silent.
+/// How long they get once half of the addresses have confirmed the server, or while it is undisputed and at the address that its
+/// cluster lists. The rest have usually been retired, and are silent.
 const GRACE: Duration = Duration::from_millis(50);
 
 /// What the given addresses have said.
@@ -84,10 +85,15 @@ impl Roster {
             });
         }
         drop(sender);
+        let is_listed = server.members.iter().any(|it| it.address == met);
         while (group(&responses).iter()).all(|(_, count)| 2 * count <= given.len()) {
             let left = until.saturating_duration_since(Instant::now());
-            let confirming = responses.iter().filter(|(_, it)| is_same(server, it));
-            let is_decided = 2 * confirming.count() >= given.len();
+            let confirming = responses
+                .iter()
+                .filter(|(_, it)| is_same(server, it))
+                .count();
+            let is_decided =
+                2 * confirming >= given.len() || is_listed && confirming == responses.len();
             match arrivals.recv_timeout(if is_decided { left.min(GRACE) } else { left }) {
                 Ok(response) => responses.push(response),
                 Err(_) => break,

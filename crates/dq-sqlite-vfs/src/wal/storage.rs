@@ -17,6 +17,9 @@ use crate::{Error, PAGE_SIZE, codes};
 /// How many frames of a transaction stay on the heap. A node in the same process needs memory for its backup too.
 static HEAP_FRAMES: LazyLock<usize> = LazyLock::new(|| memory::for_bulk_work() / 2 / PAGE_SIZE);
 
+/// After this many frames, the space that stays free for the commit is raised.
+const RESERVE_STEP: usize = 1024;
+
 static MEMORY: LazyLock<Option<u64>> = LazyLock::new(|| memory::allowed(Path::new("/")));
 
 /// The number of pages that have overflowed. The transactions of a process share one limit, as they share its memory.
@@ -76,10 +79,9 @@ impl Storage {
     /// Creates the storage of a connection, given the data directory of the node in its process.
     pub(super) fn new(node: Option<&Path>) -> Storage {
         let heap_max = MEMORY.map_or(u64::MAX, |memory| heap_max(memory, node.is_some()));
-        // A transaction that would fit on the heap must not take the room that the node needs for its log and its pages.
         let home = node.map(|directory| Home {
             directory: directory.to_owned(),
-            free_min: MEMORY.map_or(1 << 30, |_| 2 * heap_max),
+            free_min: 1,
             // A separate temporary disk leaves the node all its room, which the commit may need.
             is_first: false,
         });
@@ -127,6 +129,12 @@ impl Storage {
     fn allocate(&mut self, frame: usize, content: &[u8; PAGE_SIZE]) -> Result<Page, Error> {
         if frame < self.heap_frames || self.is_committed {
             return on_heap(content).map(Page::Heap);
+        }
+        if self.spill.file_size().is_none() || frame.is_multiple_of(RESERVE_STEP) {
+            // A transaction that would fit on the heap must not take the room that the node needs for its log and its pages.
+            let size = ((frame + RESERVE_STEP) * PAGE_SIZE) as u64;
+            self.spill
+                .keep_free(2 * size.min(MEMORY.map_or(512 << 20, |_| self.heap_max)));
         }
         let error = match self.spill.append(content) {
             Ok(block) => return Ok(Page::Spilled(block)),

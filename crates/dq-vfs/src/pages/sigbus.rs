@@ -142,9 +142,12 @@ pub(crate) fn install_handler() -> io::Result<()> {
     let Some(number) = DISPLACED.iter().position(fits) else {
         return Ok(());
     };
-    // The displaced handler keeps its signal mask.
-    action.sa_flags &= libc::SA_NODEFER | libc::SA_RESTART;
-    action.sa_flags |= libc::SA_SIGINFO | libc::SA_ONSTACK;
+    // The displaced handler keeps its signal mask and its stack, since an alternate one may be too small for it.
+    action.sa_flags &= libc::SA_NODEFER | libc::SA_RESTART | libc::SA_ONSTACK;
+    action.sa_flags |= libc::SA_SIGINFO;
+    if matches!(current, libc::SIG_DFL | libc::SIG_IGN) {
+        action.sa_flags |= libc::SA_ONSTACK;
+    }
     action.sa_sigaction = HANDLERS[number] as usize;
     // SAFETY: the handler only calls async-signal-safe functions, and the application's handler.
     match unsafe { libc::sigaction(libc::SIGBUS, &action, ptr::null_mut()) } {
