@@ -301,6 +301,8 @@ impl Process {
     pub(crate) fn write(&mut self, work: Vec<DiskWork>) -> Result<Vec<Mail>, DiskError> {
         let mut last = self.host.log.writer.last_index();
         let ops: Vec<DiskOp> = work.iter().flat_map(DiskWork::ops).cloned().collect();
+        let committed = self.machine.driver().committed_on_disk();
+        self.host.log.writer.note_committed(committed);
         let inputs = self.host.write(work)?;
         for op in &ops {
             match op {

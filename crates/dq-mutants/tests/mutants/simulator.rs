@@ -234,6 +234,10 @@ found! {
         plan.chaos = 8_000 * MS;
         plan.faults = vec![Fault::PowerCutAtRemoval, Fault::Isolate];
     };
+    zeroed_end_passes_for_a_torn_write: IgnoreMark within 20, bit_rot;
+    mark_leads_the_log: MarkBeforeSync within 200, |plan| {
+        plan.faults = vec![Fault::PowerCutAt, Fault::PowerCutInWrite];
+    };
     unstored_entries_acknowledged: AcknowledgeUnstored within 10, |plan| {
         plan.faults = vec![Fault::SlowDisk];
     };

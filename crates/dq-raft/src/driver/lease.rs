@@ -77,6 +77,8 @@ pub(super) struct Lease {
     pub(super) options: ReadOptions,
     pub(super) held: Held,
     granted: Granted,
+    /// Whether leases are granted in any mode.
+    always_grants: bool,
 }
 
 impl Held {
@@ -94,6 +96,12 @@ impl Driver {
     /// Sets how reads are served. Call it before [`Driver::start`].
     pub fn with_reads(mut self, options: ReadOptions) -> Driver {
         self.lease.options = options;
+        self
+    }
+
+    /// Makes this node grant leases even if it does not rely on them as a leader, for leaders that do.
+    pub fn granting_leases(mut self) -> Driver {
+        self.lease.always_grants = true;
         self
     }
 
@@ -219,10 +227,10 @@ impl Driver {
     /// silence that the failure detector waits for anyway.
     fn lease_ms(&self) -> u64 {
         let longest = ReadOptions::lease_ms(&self.options);
-        match self.lease.options.mode {
-            ReadMode::Lease if self.detector.is_enabled => longest.min(SILENCE_MS_MIN),
-            ReadMode::Lease => longest,
-            ReadMode::Quorum | ReadMode::Leader => 0,
+        match self.lease.options.mode == ReadMode::Lease || self.lease.always_grants {
+            true if self.detector.is_enabled => longest.min(SILENCE_MS_MIN),
+            true => longest,
+            false => 0,
         }
     }
 

@@ -261,6 +261,8 @@ pub struct Driver {
     voter_check: voter_check::VoterCheck,
     /// The id and term of the last leader that was ignored for its log, so that the warning is not repeated.
     foreign_leader: Option<(u64, u64)>,
+    /// The commit index that an earlier process knew. It only serves to refuse a leader that contradicts it.
+    committed_before: u64,
     /// Where the leader's log ended when it told this node, then without a log, that it is not a voter.
     joined_at: Option<EntryId>,
 }

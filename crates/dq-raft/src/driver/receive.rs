@@ -143,7 +143,7 @@ impl Driver {
 
     /// Returns whether a log with this entry cannot contain all entries that this node has committed.
     fn contradicts_committed(&self, theirs: EntryId) -> bool {
-        let committed = self.commit_index();
+        let committed = self.commit_index().max(self.committed_before);
         // Terms never decrease along a log, except that C dqlite's own recovery appends an entry in term 1.
         let decreases = |earlier: u64, later: u64| later > 1 && later < earlier;
         let term_at = |index| self.term_at(index).unwrap_or(0);

@@ -112,10 +112,22 @@ impl Driver {
             lost_log: lost_log::LostLog::at_start(lost_log, has_log),
             voter_check: voter_check::VoterCheck::default(),
             foreign_leader: None,
+            committed_before: 0,
             joined_at: None,
         };
         driver.pin_timeout();
         Ok(driver)
+    }
+
+    /// Makes the driver refuse a leader whose log differs up to `index`, which an earlier process knew to be committed.
+    pub fn with_committed(mut self, index: u64) -> Driver {
+        self.committed_before = index.min(self.last_index());
+        self
+    }
+
+    /// Returns the index up to which the entries are committed, and no longer being written.
+    pub fn committed_on_disk(&self) -> u64 {
+        self.commit_index().min(self.stored_index())
     }
 
     /// Starts the driver. Call it once. A sole voter elects itself as soon as any leases granted by the previous

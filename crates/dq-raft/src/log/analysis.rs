@@ -9,6 +9,7 @@ use dq_wire::disk::names::{self, FileName, SnapshotName};
 use crate::disk::DiskError;
 use crate::log::generation::is_recovery_term;
 use crate::log::plan::{FileOp, Segment};
+use crate::log::synced::Loss;
 use crate::log::writer::{LogFiles, WriterOptions};
 use crate::types::Recovered;
 
@@ -19,6 +20,8 @@ pub struct RecoverOptions {
     /// dqlite does by default. **This loses entries**, possibly acknowledged ones, so a node with two or more fellow
     /// voters does not vote until a leader has resent them.
     pub auto_recovery: bool,
+    /// Exempts a cluster's only voter from `auto_recovery`, since no leader could send it the entries again.
+    pub keeps_only_copy: bool,
     /// What is wrong with the newest snapshot's data, which only the caller reads. The snapshot is then set aside, provided
     /// that the other files hold everything that it does.
     pub snapshot_damage: Option<String>,
@@ -34,6 +37,7 @@ impl Default for RecoverOptions {
     fn default() -> RecoverOptions {
         RecoverOptions {
             auto_recovery: false,
+            keeps_only_copy: false,
             snapshot_damage: None,
             trailing_bytes_max: 64 << 20,
             now_nanos: 0,
@@ -128,6 +132,10 @@ pub struct Analysis {
     pub maybe_stale: Vec<MaybeStale>,
     /// An open segment has entries, so the last process did not stop cleanly.
     pub has_crashed: bool,
+    /// What the end of the log has lost. See [`Analysis::refusal`].
+    pub loss: Option<Loss>,
+    /// Whether there is a mark that the log reaches.
+    pub(super) has_reached_mark: bool,
     /// The files that the recovered state was read from. They are synced before the node relies on them.
     pub(super) read: Vec<String>,
     /// Files that a failed sync may have left only in the page cache, each with the size of its valid prefix.
@@ -146,9 +154,31 @@ impl Analysis {
         &self.files.snapshots
     }
 
-    /// Returns a warning if the log is known to be incomplete, because a leader has reported entries that this node
-    /// lacks. Those entries may have been acknowledged to clients.
+    /// Returns an index up to which an earlier process knew the entries to be committed.
+    pub fn committed(&self) -> u64 {
+        self.files.committed
+    }
+
+    /// Returns the error for a node that must not start, because it would drop the only copy of some entries. Tools can
+    /// still use the rest.
+    pub fn refusal(&self, options: &RecoverOptions) -> Option<RecoverError> {
+        let may_drop = options.auto_recovery && !options.keeps_only_copy;
+        let loss = self
+            .loss
+            .as_ref()
+            .filter(|it| it.is_only_copy && !may_drop)?;
+        Some(corrupt(&loss.file, loss.refusal()))
+    }
+
+    /// Returns a warning if the log is known to be incomplete, because it has lost its end, or a leader has reported entries
+    /// that this node lacks. Those entries may have been acknowledged to clients.
     pub fn missing_entries(&self) -> Option<String> {
+        if let Some(loss) = &self.loss {
+            return Some(format!(
+                "{}; writes that were acknowledged may be missing",
+                loss.detail
+            ));
+        }
         let goal = self.recovered.lost_log?;
         let (index, term) = self.last_entry();
         let shown = match goal {

@@ -307,6 +307,12 @@ fn start_report<D: Disk>(
                 detail,
                 can_recover_automatically: false,
             });
+            let loss = analysis.loss.as_ref().filter(|it| it.is_only_copy);
+            let objection = objection.or(loss.map(|it| StartReport::Refuses {
+                file: it.file.clone(),
+                detail: it.detail.clone(),
+                can_recover_automatically: true,
+            }));
             let entries = &recovered.entries;
             let starts = || StartReport::Starts {
                 term: recovered.term,

@@ -274,6 +274,7 @@ impl<D: Disk> DataDir<D> {
             writer.write(&[Persist { id: 1, ops }])?;
         }
         let index = writer.last_index() + 1;
+        writer.remove_mark()?;
         writer.close()?;
         // The directory will be copied to the other members, so it must not name an owner.
         remove_if_present(&self.disk, IDENTITY_FILE)?;

@@ -50,7 +50,7 @@ impl Listing {
                     listing.set_aside.push(name.clone());
                 }
                 _ if name == names::LOCK_FILE || name == identity::IDENTITY_FILE => {}
-                _ if name == reserve::RESERVE_FILE => {}
+                _ if name == reserve::RESERVE_FILE || name == super::synced::SYNCED_FILE => {}
                 _ => listing.others.push(name.clone()),
             }
         }

@@ -10,6 +10,7 @@
 //!    ├─ identity    node and cluster ids           ├─ execute  performs them
 //!    ├─ lost        marker for a lost log          └─ reserve  space for starting on a full disk
 //!    ├─ quarantine  sets a corrupt tail aside   reader    reads evicted entries back
+//!    ├─ synced      mark of what was synced
 //!    ├─ listing     classifies file names       snapshot  streams snapshots to and from files
 //!    └─ load        reads the segments
 //!         └─ torn   torn write or corruption?
@@ -43,6 +44,7 @@ pub mod recover;
 pub mod reserve;
 pub mod snapshot;
 pub mod succession;
+pub mod synced;
 mod torn;
 pub mod writer;
 

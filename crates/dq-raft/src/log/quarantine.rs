@@ -11,7 +11,7 @@
 use dq_wire::disk::names::FileName;
 use dq_wire::disk::segment::{BATCH_ENTRIES_MAX, Batches, SEGMENT_HEAD};
 use dq_wire::entry::decode_batch_header;
-use dq_wire::{Configuration, EntryKind, Reader, Role};
+use dq_wire::{Configuration, EntryKind, Reader};
 
 use crate::disk::{Disk, Listed};
 use crate::log::analysis::{Analysis, RecoverError, RecoverOptions, Suspect, set_aside};
@@ -23,13 +23,13 @@ use crate::log::load::{last_nonzero, view_segment_file};
 use crate::log::lost;
 use crate::log::plan::FileOp;
 use crate::log::recover::{analyze, analyze_files};
+use crate::log::synced::Loss;
 use crate::log::torn::{self, CHECKSUMS_SIZE};
 
 /// A corrupt log tail that is to be set aside.
 pub(crate) struct Quarantine {
     /// The files, newest first.
     corrupt: Vec<FileName>,
-    detail: String,
 }
 
 /// Analyzes a directory without its corrupt log tail, if it has one and the options allow that. Changes nothing.
@@ -38,17 +38,28 @@ pub(crate) fn analyze_with_quarantine<D: Disk>(
     options: &RecoverOptions,
 ) -> Result<(Analysis, Option<Quarantine>), RecoverError> {
     let files = disk.list()?;
-    let (detail, suspect) = match analyze_files(disk, &files, options) {
+    let (cause, suspect) = match analyze_files(disk, &files, options) {
         Err(RecoverError::Corrupt {
-            detail, suspect, ..
-        }) if options.auto_recovery && suspect != Suspect::None => (detail, suspect),
+            file,
+            detail,
+            suspect,
+        }) if options.auto_recovery && suspect != Suspect::None => ((file, detail), suspect),
         analysis => return Ok((analysis?, None)),
     };
     let corrupt = files_to_quarantine(&files, suspect);
     let is_left = |file: &Listed| corrupt.iter().all(|name| name.to_string() != file.name);
     let left: Vec<Listed> = files.iter().filter(|file| is_left(file)).cloned().collect();
-    let rest = analyze_files(disk, &left, options)?;
-    Ok((rest, Some(Quarantine { corrupt, detail })))
+    let mut rest = analyze_files(disk, &left, options)?;
+    let mut configuration = identity::configuration(&rest.recovered);
+    let mut is_newest = true;
+    for file in corrupt.iter().rev() {
+        let (found, is_last) = last_configuration(disk, &file.to_string());
+        is_newest = is_last && (is_newest || found.is_some());
+        configuration = found.or(configuration);
+    }
+    let members = (&configuration.unwrap_or_default(), is_newest);
+    rest.loss = Some(Loss::new(cause, identity::read(disk)?, members, (0, 0)));
+    Ok((rest, Some(Quarantine { corrupt })))
 }
 
 impl Quarantine {
@@ -59,22 +70,13 @@ impl Quarantine {
         rest: &Analysis,
         options: &RecoverOptions,
     ) -> Result<Analysis, RecoverError> {
-        let Quarantine { corrupt, detail } = self;
-        ::log::error!("setting corrupt segments aside: {detail}");
-
-        let mut configuration = identity::configuration(&rest.recovered);
-        let mut is_newest = true;
-        for file in corrupt.iter().rev() {
-            let (found, is_last) = last_configuration(disk, &file.to_string());
-            is_newest = is_last && (is_newest || found.is_some());
-            configuration = found.or(configuration);
+        if let Some(loss) = &rest.loss {
+            ::log::error!("setting corrupt segments aside: {}", loss.detail);
+            if loss.goal.is_some() && lost::read(disk)?.is_none() {
+                lost::store(disk, loss.goal)?;
+            }
         }
-        let servers = configuration.iter().flat_map(|c| &c.servers);
-        let voters = servers.filter(|server| server.role == Role::Voter).count();
-        if (voters > 2 || voters == 2 && !is_newest) && rest.recovered.lost_log.is_none() {
-            lost::store(disk, Some((0, 0)))?;
-        }
-        for file in &corrupt {
+        for file in &self.corrupt {
             execute(
                 disk,
                 &[set_aside(file, options.now_nanos), FileOp::SyncDirectory],

@@ -15,6 +15,7 @@ use dq_wire::disk::names::{DAMAGE_FILE, FileName, PAGE_FILE};
 
 use super::format::METADATA_NAMES;
 use super::lost;
+use super::synced::SYNCED_FILE;
 use crate::disk::{self, Disk, DiskError, Listed};
 
 /// The record of the latest rebuild.
@@ -122,8 +123,8 @@ pub fn finish<D: Disk>(disk: &D) -> Result<(), DiskError> {
     disk.sync_directory()?;
     lost::store(disk, Some((0, 0)))?;
     for Listed { name, .. } in disk.list()? {
-        let is_data =
-            FileName::parse(&name).is_some() || [PAGE_FILE, DAMAGE_FILE].contains(&&*name);
+        let is_data = FileName::parse(&name).is_some()
+            || [PAGE_FILE, DAMAGE_FILE, SYNCED_FILE].contains(&&*name);
         if is_data && !(rebuild.keeps_vote && METADATA_NAMES.contains(&&*name)) {
             disk.rename(&name, &format!("{}{name}", rebuild.prefix()))?;
         }

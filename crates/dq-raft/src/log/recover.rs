@@ -29,6 +29,8 @@
 //!   aside. If a later segment holds entries, it is corrupt, since a segment is synced before the next one is written
 //!   to. The same goes for a bad batch followed by a good one, and for other states that no torn write can produce: see
 //!   `torn`.
+//! - *A log that ends before the [mark](super::synced)*: its last batches were not torn, but damaged. The node does not vote
+//!   until it has them again, and a sole voter [does not start](Analysis::refusal).
 //! - *Closed segments that end before the snapshot, and an open segment with entries*: C dqlite can reach this state,
 //!   and then assigns the wrong indexes. The files do not say which indexes are right, so it is rejected.
 //! - *No metadata files, and a log that ends in a forced configuration*: go-dqlite's recovery procedure copies the log
@@ -51,6 +53,7 @@ use crate::log::lost;
 use crate::log::plan::{self, FileOp, Segment};
 use crate::log::quarantine::analyze_with_quarantine;
 use crate::log::rebuild::REBUILDING_FILE;
+use crate::log::synced::{Loss, Mark};
 use crate::log::writer::{LogFiles, LogWriter};
 use crate::types::{EntryKind, LogEntry, Recovered, SnapshotMeta};
 
@@ -141,6 +144,9 @@ fn repair<D: Disk>(
     options: &RecoverOptions,
     analysis: Analysis,
 ) -> Result<(Recovered, LogWriter<D>), RecoverError> {
+    if analysis.loss.as_ref().is_some_and(|it| it.goal.is_some()) {
+        lost::store(&disk, analysis.recovered.lost_log)?;
+    }
     execute(&disk, &analysis.repairs)?;
     disk.sync_directory()?;
     for note in &analysis.notes {
@@ -148,6 +154,9 @@ fn repair<D: Disk>(
     }
     let is_term_inferred = analysis.files.metadata.is_none() && analysis.recovered.term > 0;
     let mut writer = LogWriter::new(disk, options.writer.clone(), analysis.files);
+    if !analysis.has_reached_mark {
+        writer.remove_mark()?;
+    }
     if is_term_inferred {
         writer.write_metadata(analysis.recovered.term, 0)?;
     }
@@ -232,6 +241,8 @@ fn analyze_listing<D: Disk>(
         notes: Vec::new(),
         maybe_stale: Vec::new(),
         has_crashed: false,
+        loss: None,
+        has_reached_mark: false,
         read: Vec::new(),
         maybe_unsynced: Vec::new(),
         files: LogFiles {
@@ -242,6 +253,7 @@ fn analyze_listing<D: Disk>(
     for file in listing.temporaries.iter().chain(&listing.orphans) {
         analysis.repairs.push(FileOp::Remove { file: file.clone() });
     }
+    let mark = Mark::read(disk)?;
     analysis.recovered.lost_log = lost::read(disk)?;
     analysis.read_metadata(disk, listing)?;
     analysis.read_snapshot(disk)?;
@@ -252,11 +264,40 @@ fn analyze_listing<D: Disk>(
     analysis.take_log(log, listing)?;
     analysis.finish_installation(open.as_deref(), options.now_nanos)?;
     analysis.check_orphans(listing, open.as_deref())?;
+    let mark =
+        mark.filter(|it| it.describes(listing, analysis.files.metadata, &analysis.recovered));
+    analysis.compare_with_mark(disk, mark)?;
     analysis.notes.extend(analysis.missing_entries());
     Ok(analysis)
 }
 
 impl Analysis {
+    fn compare_with_mark<D: Disk>(
+        &mut self,
+        disk: &D,
+        mark: Option<Mark>,
+    ) -> Result<(), RecoverError> {
+        let (index, term) = self.last_entry();
+        let is_change = |entry: &&LogEntry| entry.kind == EntryKind::Change;
+        let last_change = self.recovered.entries.iter().rfind(is_change);
+        self.files.last_change = last_change.map_or(0, |entry| entry.index);
+        self.files.last_term = (index > 0).then_some(term);
+        let Some(mark) = mark else {
+            return Ok(());
+        };
+        self.files.committed = mark.committed.min(index);
+        self.has_reached_mark = mark.last.index <= index;
+        if !self.has_reached_mark {
+            let loss = Loss::behind(&mark, identity::read(disk)?, &self.recovered);
+            // A goal that is still unknown lies beyond any that the mark could give.
+            if self.recovered.lost_log != Some((0, 0)) {
+                self.recovered.lost_log = self.recovered.lost_log.max(loss.goal);
+            }
+            self.loss = Some(loss);
+        }
+        Ok(())
+    }
+
     fn read_metadata<D: Disk>(&mut self, disk: &D, listing: &Listing) -> Result<(), RecoverError> {
         let mut found: [Option<Metadata>; 2] = [None; 2];
         for (slot, name) in format::METADATA_NAMES.into_iter().enumerate() {

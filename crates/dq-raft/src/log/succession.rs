@@ -12,6 +12,7 @@ use dq_wire::disk::names::{FileName, PAGE_FILE};
 
 use super::identity::CLUSTER_FILE;
 use super::lost::LOST_LOG_FILE;
+use super::synced::SYNCED_FILE;
 use crate::disk::{self, Disk, DiskError, Listed};
 pub use forced::{affected_addresses, earlier_addresses, replace_members};
 
@@ -76,6 +77,7 @@ pub fn finish_setting_aside<D: Disk>(disk: &D, now_nanos: u64) -> Result<bool, D
         LEFT_OUT_FILE,
         LOST_LOG_FILE,
         PAGE_FILE,
+        SYNCED_FILE,
     ];
     for Listed { name, .. } in disk.list()? {
         if FileName::parse(&name).is_some() || markers.contains(&name.as_str()) {

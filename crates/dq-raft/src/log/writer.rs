@@ -26,6 +26,7 @@
 //!    any later entries.
 //! 3. A full segment is synced and closed before the next one is written to, because a segment's indexes are counted on
 //!    from its predecessor.
+//! 4. The [mark](crate::log::synced) comes last, when everything is synced.
 //!
 //! **Any error is fatal.** The state of the disk is then unknown, even after a failed sync, so the writer fails every
 //! later call with the same error. The exception is running out of space for the cluster's identity or a new segment.
@@ -49,9 +50,10 @@ use crate::log::identity::{CLUSTER_FILE, ClusterId};
 use crate::log::lost;
 use crate::log::plan::{self, FileOp, Placement, Segment};
 use crate::log::reserve;
-use crate::types::{DiskOp, LogEntry, Persist, SnapshotMeta};
+use crate::types::{DiskOp, EntryKind, LogEntry, Persist, SnapshotMeta};
 pub use space::{Prepared, SnapshotSpace};
 
+mod mark;
 mod space;
 
 /// The layout of the log's files.
@@ -95,6 +97,12 @@ pub(crate) struct LogFiles {
     pub(crate) metadata_exists: [bool; 2],
     /// Index that the next entry gets.
     pub(crate) next_index: u64,
+    /// The term of the last entry, unless there is none or the log has just been truncated.
+    pub(crate) last_term: Option<u64>,
+    /// The index of the last entry that holds a configuration, or 0.
+    pub(crate) last_change: u64,
+    /// An index up to which the entries are known to be committed.
+    pub(crate) committed: u64,
 }
 
 /// Performs the driver's disk operations in order.
@@ -111,6 +119,7 @@ pub struct LogWriter<D: Disk> {
     durable_id: u64,
     failed: Option<DiskError>,
     snapshot_space: Arc<SnapshotSpace>,
+    mark: Option<mark::MarkFile<D::File>>,
 }
 
 /// An active or preallocated segment.
@@ -155,6 +164,7 @@ impl<D: Disk> LogWriter<D> {
             durable_id: 0,
             failed: None,
             snapshot_space: Arc::default(),
+            mark: None,
         }
     }
 
@@ -283,9 +293,11 @@ impl<D: Disk> LogWriter<D> {
             }
             writer.disk.sync_directory()?;
             reserve::keep(&writer.disk, writer.options.segment_size)
-        })
+        })?;
+        self.sync_mark()
     }
 
+    /// Runs `act`, which must leave all entries synced, and updates the mark.
     fn unless_failed(
         &mut self,
         act: impl FnOnce(&mut LogWriter<D>) -> Result<(), DiskError>,
@@ -293,7 +305,8 @@ impl<D: Disk> LogWriter<D> {
         if let Some(error) = &self.failed {
             return Err(error.clone());
         }
-        act(self).inspect_err(|error| {
+        let done = act(self).and_then(|()| self.write_mark());
+        done.inspect_err(|error| {
             self.failed = Some(error.clone());
         })
     }
@@ -324,7 +337,10 @@ impl<D: Disk> LogWriter<D> {
                     snapshot_index,
                     trailing,
                 } => self.prune(*snapshot_index, *trailing)?,
-                DiskOp::LostLog { goal } => lost::store(&self.disk, *goal)?,
+                DiskOp::LostLog { goal } => {
+                    let unfinished = names::temporary(&lost::LOST_LOG_FILE);
+                    self.with_reserved_space(&unfinished, |disk| lost::store(disk, *goal))?;
+                }
                 DiskOp::HardState { .. } | DiskOp::Append { .. } => {}
             }
         }
@@ -368,6 +384,10 @@ impl<D: Disk> LogWriter<D> {
             let size = entry.payload.len();
             assert!(size.is_multiple_of(8), "payloads are whole words");
             assert!(u32::try_from(size).is_ok(), "payloads are below 4 GiB");
+            self.files.last_term = Some(entry.term);
+            if entry.kind == EntryKind::Change {
+                self.files.last_change = index;
+            }
         }
         let mut rest = entries;
         while !rest.is_empty() {
@@ -458,6 +478,7 @@ impl<D: Disk> LogWriter<D> {
         }
         let snapshot_index = self.snapshot_index();
         assert!(from > snapshot_index, "snapshots are never truncated");
+        self.remove_mark()?;
         self.close_segment()?;
         let plan = plan::truncate(&self.files.segments, from);
         for op in &plan.ops {
@@ -468,17 +489,20 @@ impl<D: Disk> LogWriter<D> {
             }
         }
         self.files.segments = plan.segments;
-        self.files.next_index = from;
+        (self.files.next_index, self.files.last_term) = (from, None);
+        self.files.last_change = self.files.last_change.min(from - 1);
         Ok(())
     }
 
     fn install_snapshot(&mut self, meta: &SnapshotMeta) -> Result<(), DiskError> {
         let name = format::snapshot_name(meta);
+        self.remove_mark()?;
         self.close_segment()?;
         let plan = plan::install_snapshot(&self.files.segments, &self.files.snapshots, name);
         execute(&self.disk, &plan.ops)?;
         self.files.segments = plan.segments;
-        self.files.next_index = name.index + 1;
+        (self.files.next_index, self.files.last_term) = (name.index + 1, Some(name.term));
+        self.files.last_change = 0;
         self.add_snapshot(name);
         self.prune(name.index, 0)
     }

@@ -9,6 +9,8 @@
 //!   tail of the log, in which case no other disk is corrupted until the node has caught up.
 //! - *The last batch of an open segment*, which can look like a torn write. If every other node has its entries, the
 //!   same rules apply, except that those entries may be lost.
+//! - *[Zeros at the end](super::log_end)*, once the mark of what was synced is durable. The node must not vote until it has
+//!   those entries again.
 //! - *Anything else*: the term and vote, which have no checksum, entries that other nodes may lack, and lost writes.
 //!   The operator has seen disk errors and does not let the node run again. One start is attempted, to check for
 //!   panics, and then the files are deleted.
@@ -17,6 +19,7 @@
 //! start it on an empty disk.
 
 use dq_raft::disk::Operation;
+use dq_raft::log::synced::SYNCED_FILE;
 use dq_raft::sim_disk::{Aim, Fault as DiskFault};
 use dq_wire::disk::metadata::Metadata;
 use dq_wire::disk::names::{FileName, LOCK_FILE};
@@ -29,6 +32,8 @@ use super::*;
 pub(crate) enum DiskProblem {
     /// Startup detects the corruption or loses nothing, except possibly the entries from this index on.
     Noticed(Option<u64>),
+    /// The entries from this index on are zeros, and the mark of what was synced proves it.
+    Zeroed(u64),
     /// Reads may return wrong data.
     Unnoticed,
     /// A misdirected write is armed but has not happened yet.
@@ -67,7 +72,7 @@ impl Slot {
     pub(super) fn has_disk_problem(&self) -> bool {
         matches!(
             self.disk_problem,
-            Some(DiskProblem::Noticed(_) | DiskProblem::Unnoticed)
+            Some(DiskProblem::Noticed(_) | DiskProblem::Zeroed(_) | DiskProblem::Unnoticed)
         )
     }
 }
@@ -91,6 +96,9 @@ impl World {
     pub(crate) fn rot(&mut self, node: usize) -> bool {
         if !self.may_be_corrupt(node) {
             return false;
+        }
+        if self.rng.aside(1).chance(200) && self.zero_end_of_log(node) {
+            return true;
         }
         let disk = self.nodes[node].disk.clone();
         let mut names = disk.names();
@@ -186,7 +194,7 @@ impl World {
                 has && other.machine.driver().term_at(last) == term
             })
         };
-        let certain = self.nodes[node].disk.pending() == 0 && process.on_disk().certain == last;
+        let certain = process.disk_running.is_none() && process.on_disk().certain == last;
         if certain && term.is_some() && self.members().iter().all(have) {
             DiskProblem::Noticed(Some(last + 1 - count))
         } else {
@@ -240,9 +248,9 @@ impl World {
         let damaged = slot.disk.damaged();
         // The snapshot that replaces one with a corrupt `.meta` file may have decayed earlier.
         let is_fallback = |name: &str| name.ends_with(".meta") && why.contains("snapshot-");
-        let is_named = damaged
-            .iter()
-            .any(|name| why.contains(name.as_str()) || is_fallback(name));
+        let is_named = damaged.iter().any(|name| {
+            why.contains(name.as_str()) || is_fallback(name) || why.contains(SYNCED_FILE)
+        });
         if matches!(slot.disk_problem, Some(DiskProblem::Noticed(_))) && !is_named {
             let why = format!("{damaged:?} damaged, a start is refused for another reason: {why}");
             return self.fail_at(node, &why);
@@ -273,10 +281,14 @@ impl World {
                 slot.disk.forget_damage();
                 true
             }
-            Some(DiskProblem::Noticed(missing)) => {
-                if let Some(from) = missing {
-                    slot.claims.excuse(from);
-                }
+            // It has no vote until it has the entries again.
+            Some(DiskProblem::Noticed(Some(from)) | DiskProblem::Zeroed(from)) => {
+                slot.disk_problem = Some(DiskProblem::Lost(slot.claims.last()));
+                slot.claims.excuse(from);
+                slot.disk.forget_damage();
+                true
+            }
+            Some(DiskProblem::Noticed(None)) => {
                 slot.disk_problem = None;
                 slot.disk.forget_damage();
                 true

@@ -69,6 +69,10 @@ impl World {
             if process.disk_queue.is_empty() || process.host.log.must_prepare() {
                 process.prepare()?;
             }
+            // The real log writer does this once a second.
+            if self.rng.aside(2).chance(50) {
+                process.host.log.writer.sync_mark()?;
+            }
             Ok(mail)
         });
         let flow = match done {

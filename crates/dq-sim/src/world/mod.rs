@@ -23,6 +23,7 @@ mod events;
 mod false_alarms;
 mod links;
 mod liveness;
+mod log_end;
 mod nodes;
 mod non_members;
 mod one_follower;

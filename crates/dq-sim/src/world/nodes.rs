@@ -30,6 +30,7 @@ impl World {
             return self.c_boot(node);
         }
         self.classify_misdirected_write(node);
+        self.check_mark(node);
         if self.plan.retuned {
             self.nodes[node].command.divisor = *self.rng.pick(&[1, 1, 4, 10]);
         }

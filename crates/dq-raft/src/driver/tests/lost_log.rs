@@ -51,8 +51,12 @@ fn empty_node_does_not_confirm_leader() {
     bench.durable();
     let results = bench.results();
     assert_eq!(results[0].rejected, 9, "it asks for entries");
+    let mut unnumbered = dq();
+    unnumbered
+        .iter_mut()
+        .for_each(|it| it.features.no_vote = true);
     assert!(
-        results.iter().all(|result| result.echo == dq()),
+        results.iter().all(|result| result.echo == unnumbered),
         "its former self may have elected another leader: {results:?}"
     );
 }
