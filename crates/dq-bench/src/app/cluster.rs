@@ -18,8 +18,8 @@ use crate::network::machines::Machines;
 /// A library and its settings.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Subject {
-    /// dq, with these environment variables set to `true`.
-    Dq(&'static [&'static str]),
+    /// dq, with these environment variables.
+    Dq(super::Settings),
     C {
         has_busy_timeout: bool,
     },
@@ -68,7 +68,7 @@ impl<'a> Programs<'a> {
         let mut command = Command::new(&self.loader);
         let mut search = OsString::new();
         if let Subject::Dq(settings) = subject {
-            command.envs(settings.iter().map(|name| (name, "true")));
+            command.envs(settings.iter().copied());
             search.extend([self.dq.as_os_str(), ":".as_ref()]);
         }
         search.push(&self.c);

@@ -71,12 +71,23 @@ const WARM_UP: Duration = Duration::from_millis(200);
 /// The longest pause that is measured.
 const PAUSE_MAX: Duration = Duration::from_secs(15);
 
-/// The settings that the manual recommends for LXD.
-const BOTH_SETTINGS: &[&str] = &["DQ_REFRESH_TRANSACTIONS", "DQ_EARLY_RESULTS"];
+/// Environment variables and their values.
+type Settings = &'static [(&'static str, &'static str)];
 
-const DQ: Subject = Subject::Dq(&[]);
+/// The default without a hypervisor, and the one under it.
+const LEASE: (&str, &str) = ("DQ_READS", "lease");
+const QUORUM: (&str, &str) = ("DQ_READS", "quorum");
+
+/// The settings that the manual recommends for LXD.
+const BOTH_SETTINGS: Settings = &[
+    ("DQ_REFRESH_TRANSACTIONS", "true"),
+    ("DQ_EARLY_RESULTS", "true"),
+    LEASE,
+];
+
+const DQ: Subject = Subject::Dq(&[LEASE]);
 const DQ_WITH_BOTH: Subject = Subject::Dq(BOTH_SETTINGS);
-const DQ_WITH_RESET: Subject = Subject::Dq(&["DQ_RESET_SILENT_LEADER"]);
+const DQ_WITH_RESET: Subject = Subject::Dq(&[("DQ_RESET_SILENT_LEADER", "true"), LEASE]);
 const C: Subject = Subject::C {
     has_busy_timeout: true,
 };

@@ -28,8 +28,8 @@ const START: &str = "echo 0 >/proc/sys/user/max_net_namespaces; exec lxd";
 pub(super) struct Library<'a> {
     /// The directory of dq's library, or `None` for the installed C dqlite.
     pub(super) dir: Option<&'a Path>,
-    /// The environment variables that are set to `true`.
-    pub(super) settings: &'a [&'a str],
+    /// The environment variables that are set.
+    pub(super) settings: crate::app::Settings,
 }
 
 pub(super) struct Lxd {
@@ -115,7 +115,7 @@ impl Lxd {
             .args(["--map-root-user", "--pid", "--mount-proc", "--kill-child"])
             .args(["sh", "-ec", START])
             .envs(library.dir.map(|dir| ("LD_LIBRARY_PATH", dir)))
-            .envs(library.settings.iter().map(|name| (name, "true")))
+            .envs(library.settings.iter().copied())
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)
             .stderr(log);

@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use super::delays::{DELAY_US, SlowSync, with_right_delay};
 use super::results::{self, Tally, Turn};
-use super::{BOTH_SETTINGS, Options, WARM_UP};
+use super::{BOTH_SETTINGS, LEASE, Options, QUORUM, WARM_UP};
 use crate::network::machines::Machines;
 use crate::{failover, in_parallel};
 use api::Api;
@@ -34,8 +34,9 @@ pub(super) fn compare(
     let (version, c_version) = (cluster::version()?, failover::c_version()?);
     let library = |dir, settings| Library { dir, settings };
     let subjects = [
-        ("dq", library(Some(dq), &[])),
+        ("dq", library(Some(dq), &[LEASE])),
         ("dq with both settings", library(Some(dq), BOTH_SETTINGS)),
+        ("dq with quorum reads", library(Some(dq), &[QUORUM])),
         ("C dqlite", library(None, &[])),
     ];
     // One by one, so that nothing disturbs their calibration.
@@ -71,9 +72,12 @@ pub(super) fn compare(
     text += &results::head(&c_version, "calls", "Failed calls");
     let failed = |turns: &[Turn]| turns.iter().map(|it| it.errors).sum::<usize>().to_string();
     for (load, turns) in LOADS.iter().zip(&results) {
-        for (dq, settings) in turns.iter().zip(["defaults", "both settings"]) {
+        for (dq, settings) in turns
+            .iter()
+            .zip(["defaults", "both settings", "quorum reads"])
+        {
             let label = format!("{}: {settings}", load.label);
-            text += &results::row(&label, &turns[2], dq, failed);
+            text += &results::row(&label, &turns[3], dq, failed);
         }
     }
     Ok((text, csv))
