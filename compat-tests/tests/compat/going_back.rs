@@ -4,6 +4,7 @@ use std::fs;
 
 use dq_blackbox::servers::{Kind, Options, Server};
 use dq_blackbox::testutil::*;
+use dq_blackbox::wire::{self, Wire};
 use dq_blackbox::{assert_contains, directory, needs};
 
 const SCHEMA: &str = "CREATE TABLE t AS SELECT 0 AS n; CREATE TABLE big (a)";
@@ -133,16 +134,47 @@ fn check_finds_an_interrupted_truncation() {
 }
 
 #[test]
-fn shrinking_warns_once_in_a_mixed_cluster() {
+fn database_does_not_shrink_in_a_mixed_cluster() {
     needs!(Kind::C);
-    for (other, expected) in [(Kind::Dq, 0), (Kind::C, 1)] {
-        let mut servers = voters(&[Kind::Dq, other], &Options::default());
-        let warnings = |server: &Server| server.log().matches("has shrunk, and node 2").count();
-        run(&servers[0], &[SCHEMA, GROW]);
-        assert_eq!(warnings(&servers[0]), 0);
-        run(&servers[0], &[SHRINK, GROW, SHRINK]);
-        servers[0].stop().expect("it stops");
-        assert_eq!(warnings(&servers[0]), expected);
+    let servers = voters(&[Kind::Dq, Kind::C], &Options::default());
+    run(&servers[0], &[SCHEMA, GROW]);
+    let mut wire = Wire::connect(&servers[0]).expect("it connects");
+    wire.send(&wire::HANDSHAKE).expect("it is sent");
+    wire.ask(&wire::open(b"db")).expect("it is opened");
+    for shrink in [SHRINK, "BEGIN IMMEDIATE; PRAGMA delete_database; COMMIT"] {
+        let (code, message) = wire.refusal(&wire::exec(shrink));
+        assert_eq!(code, 13, "{message}");
+        assert_contains!(message, servers[1].address());
+        wire.exec("UPDATE t SET n = n + 1");
+    }
+    assert_eq!(pool([&servers[0]], "db").number("SELECT n FROM t"), 2);
+}
+
+#[test]
+fn indexes_match_after_each_takeover() {
+    needs!(Kind::C);
+    let mut server = start(Kind::C, Options::default());
+    let fill = "WITH RECURSIVE c(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM c LIMIT 100)
+        INSERT INTO price SELECT i / 1000.0 FROM c";
+    run(
+        &server,
+        &[
+            "CREATE TABLE price (x)",
+            "CREATE INDEX cents ON price (round(x, 2))",
+            fill,
+        ],
+    );
+    for _ in 0..2 {
+        server.stop().expect("it stops");
+        server.change_kind(Kind::Dq).expect("it is down");
+        lead_again(&mut server);
+        pool([&server], "db").check_integrity();
+        run(&server, &["DELETE FROM price"]);
+        server.stop().expect("it stops");
+        server.change_kind(Kind::C).expect("it is down");
+        lead_again(&mut server);
+        // These rows fit into the pages that are there, so C dqlite does not write the header.
+        run(&server, &[fill]);
     }
 }
 

@@ -98,10 +98,11 @@ pub fn is_refused(server: &mut Server, file: &str) -> String {
     refusal
 }
 
-/// Returns the files without the lock, which even a refused start may create.
+/// Returns the files without the lock, which even a refused start may create, and the mark, which even an idle node updates.
 pub fn content(dir: &Path) -> Files {
     let mut files = files(dir);
     files.remove(LOCK_FILE);
+    files.remove("dq-synced");
     files
 }
 

@@ -1,7 +1,7 @@
 //! Defaults for settings that applications written for C dqlite do not know about or leave unset.
 //!
 //! A writer waits for another client's transaction, where C dqlite fails it immediately. A leader serves reads without
-//! contacting its peers, as in C dqlite, but only while it holds a lease, so that it never returns stale data.
+//! contacting its peers, as in C dqlite, but only while it holds a lease, and only where its clock cannot stop unnoticed.
 //! Environment variables override both.
 
 use std::net::SocketAddr;
@@ -25,6 +25,9 @@ const EARLY_RESULTS: &str = "DQ_EARLY_RESULTS";
 
 /// The read mode: `lease`, `quorum` or `leader`.
 const READS: &str = "DQ_READS";
+
+/// Whether a corrupt end of the log is dropped: `true` or `1`, `false` or `0`. By default, it is unless the node is the only voter.
+const AUTO_RECOVERY: &str = "DQ_AUTO_RECOVERY";
 
 /// The IP address and port at which to serve metrics.
 const METRICS_ADDRESS: &str = "DQ_METRICS_ADDRESS";
@@ -62,13 +65,20 @@ fn millis(name: &str, default: u64) -> Duration {
     Duration::from_millis(value(name, |text| text.parse().ok(), default))
 }
 
-fn flag(name: &str, default: bool) -> bool {
-    let parse = |text: &str| match text {
+fn flag_of(text: &str) -> Option<bool> {
+    match text {
         "true" | "1" => Some(true),
         "false" | "0" => Some(false),
         _ => None,
-    };
-    value(name, parse, default)
+    }
+}
+
+fn flag(name: &str, default: bool) -> bool {
+    value(name, flag_of, default)
+}
+
+pub(crate) fn auto_recovery() -> Option<bool> {
+    value(AUTO_RECOVERY, |text| flag_of(text).map(Some), None)
 }
 
 pub(crate) fn busy_timeout() -> Duration {
@@ -87,8 +97,29 @@ pub(crate) fn early_results() -> bool {
     flag(EARLY_RESULTS, false)
 }
 
-pub(crate) fn read_mode() -> ReadMode {
-    value(READS, read_mode_of, ReadMode::Lease)
+/// Returns the mode that the environment asks for.
+pub(crate) fn read_mode() -> Option<ReadMode> {
+    let mode = value(READS, |text| read_mode_of(text).map(Some), None);
+    mode.inspect(|mode| log::info!("read mode: {mode:?}, as {READS} says"))
+}
+
+/// A hypervisor can pause a machine together with its clock, and a lease then outlasts the promises behind it.
+pub(crate) fn read_mode_for_this_machine() -> ReadMode {
+    if is_bare_metal(&std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default()) {
+        log::info!("a leader serves reads under its lease, since this machine has no hypervisor");
+        return ReadMode::Lease;
+    }
+    log::warn!(
+        "a leader confirms reads with a quorum, since a hypervisor may be able to stop this machine's clock. If it is never \
+         paused, {READS}=lease makes reads faster"
+    );
+    ReadMode::Quorum
+}
+
+/// Only x86 lists `flags`, and reports a hypervisor among them. Other processors cannot tell.
+fn is_bare_metal(cpuinfo: &str) -> bool {
+    let flags = cpuinfo.lines().find(|line| line.starts_with("flags"));
+    flags.is_some_and(|flags| flags.split_whitespace().all(|flag| flag != "hypervisor"))
 }
 
 pub(crate) fn metrics_address() -> Option<SocketAddr> {
@@ -127,10 +158,18 @@ mod tests {
         // No test of this process sets the variables.
         assert_eq!(busy_timeout(), Duration::from_secs(5));
         assert_eq!(idle_transaction_timeout(), Duration::from_secs(60));
-        assert_eq!(read_mode(), ReadMode::Lease);
+        assert_eq!((read_mode(), auto_recovery()), (None, None));
         assert!(!page_deltas());
         assert!(!reset_silent_leader());
         assert_eq!(read_mode_of("quorum"), Some(ReadMode::Quorum));
         assert_eq!(read_mode_of("Lease"), None);
+    }
+
+    #[test]
+    fn machine_that_cannot_tell_counts_as_virtual() {
+        assert!(is_bare_metal("processor\t: 0\nflags\t\t: fpu sse2 vmx\n"));
+        assert!(!is_bare_metal("flags\t\t: fpu hypervisor lahf_lm\n"));
+        assert!(!is_bare_metal("processor\t: 0\nFeatures\t: fp asimd\n"));
+        assert!(!is_bare_metal(""));
     }
 }

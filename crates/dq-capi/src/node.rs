@@ -58,7 +58,8 @@ pub(crate) struct NodeObject {
     snapshots: Option<(u64, u64)>,
     dynamic_trailing: bool,
     compress: bool,
-    auto_recovery: bool,
+    /// What the application or the environment has asked for.
+    auto_recovery: Option<bool>,
     busy_timeout: Duration,
     threads: Option<NonZeroUsize>,
     targets: RoleTargets,
@@ -104,7 +105,7 @@ impl NodeObject {
             snapshots: None,
             dynamic_trailing: false,
             compress: true,
-            auto_recovery: true,
+            auto_recovery: defaults::auto_recovery(),
             busy_timeout: defaults::busy_timeout(),
             threads: None,
             targets: RoleTargets {
@@ -261,7 +262,7 @@ impl NodeObject {
     }
 
     pub(crate) fn set_auto_recovery(&mut self, on: bool) -> Result<()> {
-        self.auto_recovery = on;
+        self.auto_recovery = Some(on);
         Ok(())
     }
 
@@ -341,6 +342,7 @@ impl NodeObject {
     }
 
     fn builder(&self) -> NodeBuilder {
+        let read_mode = defaults::read_mode();
         let mut builder = Node::builder(&self.dir)
             .id(self.id)
             .address(&self.address)
@@ -349,12 +351,14 @@ impl NodeObject {
             .weight(self.weight)
             .dynamic_trailing(self.dynamic_trailing)
             .snapshot_compression(self.compress)
-            .auto_recovery(self.auto_recovery)
+            .auto_recovery(self.auto_recovery != Some(false))
+            .keeps_only_copy(self.auto_recovery.is_none())
             .busy_timeout(self.busy_timeout)
             .idle_transaction_timeout(defaults::idle_transaction_timeout())
             .refresh_transactions(defaults::refresh_transactions())
             .early_results(defaults::early_results())
-            .read_mode(defaults::read_mode())
+            .read_mode(read_mode.unwrap_or_else(defaults::read_mode_for_this_machine))
+            .grants_leases(read_mode.is_none())
             .page_deltas(defaults::page_deltas())
             .checkpoint_above(Some(defaults::checkpoint_above()))
             // C dqlite has no such limit, so applications have no way to raise it.
@@ -473,7 +477,7 @@ impl NodeObject {
 
     fn recover_options(&self) -> RecoverOptions {
         RecoverOptions {
-            auto_recovery: self.auto_recovery,
+            auto_recovery: self.auto_recovery != Some(false),
             now_nanos: wall_nanos(),
             ..RecoverOptions::default()
         }

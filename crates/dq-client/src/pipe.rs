@@ -174,8 +174,25 @@ impl ClientEnd {
         Poll::Pending
     }
 
-    pub(crate) fn close(&self) {
+    /// Closes the connection.
+    pub fn close(&self) {
         self.0.close();
+    }
+}
+
+impl io::Read for ClientEnd {
+    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        ClientEnd::read(self, into)
+    }
+}
+
+impl io::Write for ClientEnd {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        ClientEnd::write(self, bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
     }
 }
 

@@ -113,21 +113,24 @@ impl Boot<'_> {
         }
         let inspect = |found: &Analysis| {
             let inspected = self.inspect(disk, recorded, found)?;
-            Ok((inspected, found.has_crashed))
-        };
-        let (mut recovered, mut writer, ((databases, checkpoint), has_crashed)) = match dir
-            .recover_after(&options, inspect)
-        {
-            Err(StartError::Snapshot(damage)) if damage.may_be_set_aside() => {
-                match dir.recover_after(&options.without_newest_snapshot(&damage), inspect) {
-                    Err(
-                        StartError::Recover(RecoverError::Corrupt { .. }) | StartError::Snapshot(_),
-                    ) => Err(StartError::Snapshot(damage)),
-                    opened => opened,
-                }
+            match found.refusal(&options) {
+                Some(refusal) => Err(refusal.into()),
+                None => Ok((inspected, found.has_crashed, found.committed())),
             }
-            opened => opened,
-        }?;
+        };
+        let (mut recovered, mut writer, ((databases, checkpoint), has_crashed, committed)) =
+            match dir.recover_after(&options, inspect) {
+                Err(StartError::Snapshot(damage)) if damage.may_be_set_aside() => {
+                    match dir.recover_after(&options.without_newest_snapshot(&damage), inspect) {
+                        Err(
+                            StartError::Recover(RecoverError::Corrupt { .. })
+                            | StartError::Snapshot(_),
+                        ) => Err(StartError::Snapshot(damage)),
+                        opened => opened,
+                    }
+                }
+                opened => opened,
+            }?;
         if disk.directory().is_some() && disk.open(PAGE_FILE).is_ok() {
             // An older snapshot may be a checkpoint, whose slots are about to be reused or deleted.
             writer.remove_older_snapshots().map_err(StartError::disk)?;
@@ -137,6 +140,7 @@ impl Boot<'_> {
             dir.bootstrap_in_term(id, self.address, term, &self.recover)?;
             (recovered, writer) = dir.recover(&self.recover)?;
         }
+        writer.keep_mark().map_err(StartError::disk)?;
         if self.detects_moves {
             identity::note_move(&mut recovered, id, self.address);
         }
@@ -182,6 +186,7 @@ impl Boot<'_> {
             snapshot: recovered.snapshot.clone(),
             driver: Driver::new(self.raft, recovered)
                 .map_err(|error| StartError::Corrupt(error.to_string()))?
+                .with_committed(committed)
                 .with_reads(reads),
         })
     }

@@ -80,6 +80,10 @@ pub struct Settings {
     pub searches: bool,
     /// The number of nodes that bootstrap the cluster together, or 0 if unknown.
     pub first_members: usize,
+    /// The node is reachable from other machines, and knows no other node to ask before it bootstraps an empty directory.
+    pub bootstraps_alone: bool,
+    /// The I/O layer can check a database's indexes.
+    pub checks_indexes: bool,
     /// Send NULL in columns declared BOOLEAN, DATE, DATETIME or TIMESTAMP as NULL, not as false or an
     /// empty date, even to clients that name a VFS.
     pub null_in_typed_columns: bool,
@@ -166,6 +170,8 @@ impl Settings {
             roles: None,
             searches: false,
             first_members: 0,
+            bootstraps_alone: false,
+            checks_indexes: false,
             null_in_typed_columns: true,
             follows_c_dqlite: false,
             failure_domain: 0,

@@ -52,6 +52,8 @@ impl SchemaCookie {
         let shown = cookie(page);
         self.shown = Some(shown);
         set_cookie(page, shown.wrapping_sub(self.offset));
+        // A node would take another version for a reason to rebuild indexes, with functions that are not the application's.
+        page[dq_wire::sqlite_header::SQLITE_VERSION..][..4].fill(0);
     }
 }
 

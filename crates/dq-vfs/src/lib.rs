@@ -82,7 +82,8 @@ pub use deprecated::{Place, Ration, Turns};
 pub use ffi::alloc::{MemoryBudget, Permit, large_value_bytes};
 pub use ffi::fork::process_id;
 pub use ffi::process::{
-    Extension, ExtensionInit, check_sqlite, is_single_threaded, use_sqlite_exclusively,
+    Extension, ExtensionInit, check_sqlite, is_single_threaded, sqlite_version,
+    use_sqlite_exclusively,
 };
 pub use ffi::vfs::{SystemWorld, Vfs, World, seed_randomness};
 pub use pages::damage::{DamagedPage, DamagedSlot, page_list};
@@ -98,6 +99,7 @@ pub use pages::slab::{
 };
 pub use pages::spill::verify_spilled;
 pub use pages::{PAGE_SIZE, PENDING_BYTE_PAGE, Page, PageNo};
+pub use sqlite::authorizer::DUPLICATES_TRIGGER;
 pub use sqlite::db::{Db, Prepared, SCHEMA_STEPS, TxnState};
 pub use sqlite::error::Error;
 pub use sqlite::interrupt::InterruptHandle;

@@ -65,6 +65,9 @@ pub struct NodeReport {
     /// The node's newest snapshot is a checkpoint. dq 0.8.0 does not say so.
     #[prost(bool, tag = "17")]
     pub has_checkpoint: bool,
+    /// The node would bootstrap a cluster of its own if it lost its directory.
+    #[prost(bool, tag = "18")]
+    pub bootstraps_alone: bool,
 }
 
 /// A client that blocks other writers. Its database is left out, because reports are passed on to users who may not see it.

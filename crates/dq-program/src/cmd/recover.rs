@@ -11,6 +11,7 @@ use clap::Args;
 use dq_client::{Cluster, MemStore, Names, NodeStore, OldAddresses, YamlStore};
 use dq_raft::log::check::StartReport;
 use dq_raft::log::data_dir::check_members;
+use dq_raft::log::rebuild::Rebuild;
 use dq_raft::log::{identity, recover::analyze, succession};
 use dq_raft::{RecoverError, RecoverOptions};
 use dq_server::internals::plan::{NodeView, objections_to_recovery};
@@ -108,26 +109,20 @@ impl Recover {
             writeln!(text, "node {id}")?;
         }
         writeln!(text, "last entry: term {term}, index {index}")?;
-        if let Some(missing) = analysis.missing_entries() {
-            writeln!(
-                text,
-                "warning: {missing}: use another survivor, if there is one"
-            )?;
-        }
-        if let Some(damage) = damage {
-            writeln!(
-                text,
-                "warning: {damage}: use another survivor, if there is one"
-            )?;
-        }
         let old = identity::configuration(&analysis.recovered).unwrap_or_default();
-        if is_spare(node, &old, &wanted) {
-            writeln!(
-                text,
-                "warning: this is the directory of a spare, which receives no writes, so its data may be old: use a \
-                 voter's or a standby's, if one has survived"
-            )?;
-        }
+        let rebuild = Rebuild::last(dir.disk())?.filter(|_| analysis.recovered.lost_log.is_some());
+        let old_data = [
+            analysis.missing_entries(),
+            (index == 0).then(|| "this directory has no data".to_owned()),
+            rebuild.map(|it| format!("the node was rebuilding itself, and its earlier data is in the files {}*", it.prefix())),
+            damage.map(|it| it.to_string()),
+            is_spare(node, &old, &wanted).then(|| {
+                "this is the directory of a spare, which receives no writes, so its data may be old".to_owned()
+            }),
+        ];
+        let old_data = Vec::from_iter(old_data.into_iter().flatten()).join("; ");
+        let old_data = (!old_data.is_empty())
+            .then(|| format!("{old_data}: use another survivor, if there is one"));
         for (word, servers) in [("was", &old.servers), ("will be", &wanted.servers)] {
             for Server { id, address, role } in servers {
                 writeln!(text, "{word}: node {id} at {address}, {role}")?;
@@ -149,7 +144,11 @@ impl Recover {
         let cluster = identity::ClusterId::read(dir.disk())?;
         let objections = objections_to_recovery(cluster, &wanted, &views);
         // --force overrides every reason, so the operator has to see them all.
-        let reasons: Vec<String> = objections.into_iter().chain(unclear).collect();
+        let reasons: Vec<String> = old_data
+            .into_iter()
+            .chain(objections)
+            .chain(unclear)
+            .collect();
         if !self.force && !reasons.is_empty() {
             let all = reasons.join(". Also, ");
             bail!("{all}; --force recovers anyway (nothing was changed)");

@@ -36,6 +36,7 @@ impl Report {
                 self.long_lag(seen),
                 self.unchecked_rights(seen),
                 leftover_deltas(seen),
+                self.second_cluster(seen),
             ];
             for note in of_member.into_iter().flatten() {
                 notes.push(format!("{}: {note}", name(seen)));
@@ -54,6 +55,12 @@ impl Report {
         let joining = self.findings.joining.iter();
         notes.extend(joining.map(|address| format!("the node at {address} has not joined yet")));
         notes
+    }
+
+    fn second_cluster(&self, seen: &MemberState) -> Option<String> {
+        (seen.node.as_ref()?.report.bootstraps_alone && self.members.len() > 1).then(|| {
+            "it would start a second cluster if it lost its disk: restart it with all members in --peers".to_owned()
+        })
     }
 
     /// Returns whether a client's transaction has kept other writers out for long.

@@ -14,6 +14,7 @@ use dq_blackbox::testutil::{
     store, voters, wait_for, wait_for_log, within,
 };
 use dq_blackbox::tls::{Authority, Flaw};
+use dq_blackbox::wire::{self, Wire};
 use dq_blackbox::{assert_contains, directory};
 use dq_client::pages::PageClient;
 use dq_client::{Cluster, Config, FromRow, Pool, RetryPolicy, Role};
@@ -292,6 +293,9 @@ fn repair_passes_over_a_silent_member_and_waits_for_one_that_is_down() {
 
     servers[2].stop().expect("it stops");
     servers[..2].iter().for_each(|it| damage_rows(it, [150]));
+    // The first connection still has its copy of the page.
+    let config = within(TIMEOUT.as_secs()).retry(RetryPolicy::never());
+    let pool = pool_with(config, &servers, "db");
     assert_contains!(
         fails_with(10, pool.query_one::<i64>(query, ())).to_string(),
         NAMED
@@ -412,9 +416,9 @@ fn survivor_with_a_damaged_page_can_be_recovered() {
     let (mut server, _) = two_databases();
     damage_rows(&server, [150]);
     let (dir, member) = (server.data_dir(), format!("1={}", server.address()));
-    let (code, said) = dq_server(["recover", text(&dir), "--member", &member]).ends();
-    assert_eq!(code, Some(0), "{said}");
-    assert_contains!(said, "use another survivor");
+    let mut recover = dq_server(["recover", text(&dir), "--member", &member]);
+    recover.fails_with("use another survivor");
+    recover.arg("--force").succeeds();
     lead_again(&mut server);
     assert_eq!(pool([&server], "other").number("SELECT n FROM kept"), 7);
 }
@@ -631,4 +635,33 @@ fn damaged_page_of_the_spill_file_is_neither_replicated_nor_served() {
     servers[0].kill().expect("it has ended");
     servers[0].start_again().expect("it starts");
     assert!(retry(TIMEOUT, || all(&servers[0])) == expected);
+}
+
+#[test]
+fn paused_query_returns_no_value_that_was_damaged_meanwhile() {
+    let server = start(Kind::Dq, options("256K"));
+    let db = pool([&server], "db");
+    db.run(
+        "CREATE TABLE busy AS SELECT x'' AS x; CREATE TABLE t (v); CREATE TABLE filler AS SELECT zeroblob(400000) AS x;
+         INSERT INTO t VALUES ('first value'), ('second value'), ('third value')",
+    );
+    snapshot(&db, &server);
+    // The first row yields far more than the sockets hold, so the query pauses on its page.
+    let paused = "WITH RECURSIVE c(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM c LIMIT 1000)
+        SELECT v, zeroblob(50000) FROM t CROSS JOIN c";
+    let mut wire = Wire::connect(&server).expect("it connects");
+    wire.send(&wire::HANDSHAKE).expect("it is sent");
+    wire.ask(&wire::open(b"db")).expect("it is opened");
+    let mut frame = wire.ask(&wire::query(paused)).expect("it begins");
+    flip_bits(&server, ["third ".to_owned()]);
+    let mut intact = 0;
+    while frame.is_part() {
+        frame = wire.response().expect("it goes on");
+        intact += usize::from(
+            frame.body[..frame.body.len().min(200)]
+                .windows(11)
+                .any(|it| it == b"third value"),
+        );
+    }
+    assert_eq!((frame.failure(), intact), (None, 1000));
 }

@@ -1213,3 +1213,58 @@ fn membership_changes_are_serialised() {
     });
     assert_eq!(members(&machines).len(), 3);
 }
+
+#[test]
+fn removed_spare_stays_out_after_a_restart() {
+    let arguments = ["--roles", "off"];
+    let mut machines = [(); 2].map(|()| Machine::new(&free_address().expect("a port"), &arguments));
+    machines[1].arguments = vec!["--join".to_owned(), machines[0].address.clone()];
+    machines.iter_mut().for_each(Machine::start);
+    wait_for(TIMEOUT, "it joins", || {
+        machines[1].dir().join("dq-cluster").exists()
+    });
+    let spare = member_at(&machines, 1).id;
+    cluster(&machines[..1])
+        .remove(spare)
+        .expect("it is removed");
+    machines[1].kill();
+    machines[1].start();
+    machines[1].waits_for("was removed from the cluster");
+    assert_eq!(members(&machines[..1]).len(), 1);
+}
+
+#[derive(Debug)]
+struct NoNetwork;
+
+impl dq_server::Dial for NoNetwork {
+    fn dial(&self, _: &str, _: Duration) -> std::io::Result<std::os::fd::OwnedFd> {
+        Err(std::io::ErrorKind::ConnectionRefused.into())
+    }
+}
+
+#[test]
+fn first_node_beyond_loopback_grows_only_with_peers() {
+    let port = free_address().expect("a port");
+    let port = port.rsplit_once(':').expect("a port").1;
+    let (first, second) = (format!("192.0.2.1:{port}"), "192.0.2.2:9000");
+    let bind = format!("127.0.0.1:{port}");
+    let add = |arguments: &[&str]| {
+        let dir = TempDir::new().expect("there is room");
+        let node = dq_server::Node::builder(dir.path()).address(&first);
+        let node = match arguments {
+            [] => node,
+            peers => node.peers(peers.iter().copied()),
+        };
+        let bind = dq_server::BindAddr::parse(&bind).expect("an address");
+        let node = node
+            .bind(bind)
+            .dialer(NoNetwork)
+            .start()
+            .expect("it starts");
+        let pool = node.pool("db");
+        pool.cluster().add(2, second, Role::Spare)
+    };
+    let refusal = add(&[]).expect_err("it has no peers");
+    assert_contains!(refusal.to_string(), &format!("--peers {first},{second}"));
+    add(&[&first]).expect("it lists itself");
+}

@@ -122,7 +122,7 @@ fn recovered_survivor_resumes_and_accepts_new_members() {
 }
 
 #[test]
-fn recovery_warns_about_a_spare() {
+fn recovery_of_a_spare_needs_force() {
     let mut servers = voters(&[Kind::Dq; 2], &Options::default());
     let demoted = cluster(&servers).assign(2, Role::Spare);
     demoted.expect("node 1 leads");
@@ -132,8 +132,13 @@ fn recovery_warns_about_a_spare() {
     kill_all(&mut servers);
     for (server, is_spare) in servers.iter().zip([false, true]) {
         let member = format!("--member={}={}", server.id(), server.address());
-        let text = recover(&server.data_dir(), &["--dry-run", &member]).succeeds();
-        assert_eq!(text.contains("directory of a spare"), is_spare, "{text}");
+        let (done, text) = recover(&server.data_dir(), &["--dry-run", &member]).outcome();
+        assert_eq!(
+            (done, text.contains("directory of a spare")),
+            (!is_spare, is_spare),
+            "{text}"
+        );
+        recover(&server.data_dir(), &["--dry-run", "--force", &member]).succeeds();
     }
 }
 
@@ -278,10 +283,11 @@ fn incomplete_log_is_reported() {
     };
     let says = |goal: &str, expected: bool| {
         let (done, text) = recover(&dir, &["--dry-run", &member]).outcome();
-        assert!(done, "{text}");
+        assert_eq!(done, !expected, "{text}");
         assert_eq!(text.contains("is incomplete"), expected, "{goal}: {text}");
         let text = directory::check(&server).1;
         assert_eq!(text.contains("is incomplete"), expected, "{goal}: {text}");
+        assert_eq!(text.contains("Intact"), !expected, "{goal}: {text}");
         let (done, text) = backup(&format!("all {goal}"));
         assert_eq!(text.contains("is incomplete"), expected, "{goal}: {text}");
         assert_eq!(done, !expected, "{goal}: {text}");

@@ -1,7 +1,8 @@
 //! What becomes of a transaction when other clients hold the node's memory for large values.
 
+use dq_blackbox::assert_contains;
 use dq_blackbox::servers::Server;
-use dq_blackbox::testutil::{Sql, TIMEOUT, pool, retry, single};
+use dq_blackbox::testutil::{Sql, TIMEOUT, fails_with, pool, retry, single};
 use dq_blackbox::wire::{HANDSHAKE, Wire, encoded, exec, query};
 use dq_wire::Request;
 use dq_wire::header::response_type::DB;
@@ -55,4 +56,21 @@ fn lack_of_memory_ends_a_transaction_only_where_sqlite_does() {
     assert_eq!(fail_in_transaction(&mut python, &query(LARGE)), 1);
     assert_eq!(python.refusal(&exec("COMMIT")).0, 516);
     assert_eq!(direct.number("SELECT count(*) FROM t"), 0);
+}
+
+#[test]
+fn long_list_is_refused_whereas_a_long_literal_loads() {
+    let node = single(&["--client-memory-mib=32"]);
+    let db = pool([&node], "app");
+    db.run(&format!(
+        "CREATE TABLE t AS SELECT x'{}' AS v",
+        "ab".repeat(12_000_000)
+    ));
+    let list = format!(
+        "SELECT count(*) FROM t WHERE v IN ({}0)",
+        "1234567,".repeat(1_000_000)
+    );
+    let error = fails_with(7, db.query_one::<i64>(&list, ()));
+    assert_contains!(error.to_string(), "preparing this statement");
+    assert_eq!(db.number("SELECT length(v) FROM t"), 12_000_000);
 }

@@ -35,6 +35,8 @@ pub struct NodeBuilder {
     pub(super) connections_max: usize,
     pub(super) files_reserved: u64,
     pub(super) auto_recovery: bool,
+    pub(super) keeps_only_copy: bool,
+    pub(super) grants_leases: bool,
     pub(super) compress: bool,
     pub(super) read_mode: ReadMode,
     pub(super) outlasts_lease: bool,
@@ -70,6 +72,8 @@ impl NodeBuilder {
             connections_max: 65_536,
             files_reserved: 0,
             auto_recovery: false,
+            keeps_only_copy: false,
+            grants_leases: false,
             compress: true,
             read_mode: ReadMode::Quorum,
             outlasts_lease: true,
@@ -342,6 +346,20 @@ impl NodeBuilder {
         self
     }
 
+    /// Sets whether a cluster's only voter is exempt from [`NodeBuilder::auto_recovery`].
+    #[doc(hidden)]
+    pub fn keeps_only_copy(mut self, on: bool) -> NodeBuilder {
+        self.keeps_only_copy = on;
+        self
+    }
+
+    /// Sets whether the node grants leases to other leaders, whatever its own [`NodeBuilder::read_mode`].
+    #[doc(hidden)]
+    pub fn grants_leases(mut self, on: bool) -> NodeBuilder {
+        self.grants_leases = on;
+        self
+    }
+
     /// Sets the number of permanent threads for long statements. The default is 2. While these are busy with very long
     /// statements, extra threads are spawned for others.
     pub fn sql_threads(mut self, count: NonZeroUsize) -> NodeBuilder {
@@ -474,6 +492,7 @@ impl NodeBuilder {
     pub(super) fn recover_options(&self) -> RecoverOptions {
         RecoverOptions {
             writer: self.log_layout.clone(),
+            keeps_only_copy: self.keeps_only_copy,
             ..super::load::options(self.auto_recovery)
         }
     }

@@ -4,6 +4,7 @@ use std::time::SystemTime;
 
 use dq_raft::disk::{Disk, Listed};
 use dq_raft::log::recover::Suspect;
+use dq_raft::log::synced::SYNCED_FILE;
 use dq_raft::{DataDir, RecoverError, SnapshotError};
 use dq_wire::disk::names::{FileName, PAGE_FILE};
 
@@ -90,8 +91,9 @@ impl NodeBuilder {
 
 /// Adds to the error of a start why its corrupt file does not count as damaged.
 pub(super) fn not_damage(mut error: StartError) -> StartError {
-    if let StartError::Recover(RecoverError::Corrupt { detail, .. })
-    | StartError::Snapshot(SnapshotError::Corrupt { detail, .. }) = &mut error
+    if let StartError::Recover(RecoverError::Corrupt { file, detail, .. })
+    | StartError::Snapshot(SnapshotError::Corrupt { file, detail }) = &mut error
+        && file != SYNCED_FILE
     {
         *detail += "; the node does not rebuild itself, because the cause may be a wrong copy or a newer release instead of the disk";
     }

@@ -8,7 +8,7 @@ use dq_client::Config;
 use dq_raft::log::generation::Generation;
 use dq_raft::log::identity::ClusterId;
 use dq_raft::log::rebuild::Rebuild;
-use dq_raft::{Compression, DataDir, FsDisk, LogWriter, Options};
+use dq_raft::{Compression, DataDir, FsDisk, LogWriter, Options, RecoverError, SnapshotError};
 use dq_vfs::{TempStore, Vfs};
 use mio::{Poll, Waker};
 
@@ -121,6 +121,7 @@ impl NodeBuilder {
         self.settings.first_members = self.search.peers.as_ref().map_or(0, Vec::len);
         self.search.founding = self.founding();
         let (address, unix_peers) = (socket.local_addr().clone(), self.unix_peers);
+        self.settings.bootstraps_alone = self.bootstraps_alone(&address);
         let listen = |socket: BoundSocket| {
             socket
                 .listen(unix_peers)
@@ -157,7 +158,7 @@ impl NodeBuilder {
         socket: BoundSocket,
         listen: impl FnOnce(BoundSocket) -> Result<Listener, StartError>,
     ) -> Result<(Prepared, Port), StartError> {
-        let (patient, error) = match self.identify().and_then(|()| self.prepare()) {
+        let (patient, error) = match self.prepare_despite_read_error() {
             Ok(mut prepared) => {
                 let Some(doubt) = prepared.doubt.take() else {
                     return Ok((prepared, Port::Bound(socket)));
@@ -184,6 +185,32 @@ impl NodeBuilder {
         };
         self.identify()?;
         Ok((self.prepare()?, port))
+    }
+
+    /// Tries twice, since a read error of a network disk may pass, and a rebuild costs the node its vote for a while.
+    fn prepare_despite_read_error(&mut self) -> Result<Prepared, StartError> {
+        let mut attempt = || self.identify().and_then(|()| self.prepare());
+        match attempt() {
+            Err(
+                StartError::Recover(RecoverError::Disk(error))
+                | StartError::Snapshot(SnapshotError::Disk(error)),
+            ) if error.is_unreadable() => {
+                log::warn!("{error}: trying again; check the disk");
+                attempt()
+            }
+            prepared => prepared,
+        }
+    }
+
+    /// Returns whether this node would start a second cluster if it lost its directory. On loopback, that is only a trial.
+    fn bootstraps_alone(&self, bound: &BindAddr) -> bool {
+        let address = &self.settings.address;
+        let is_bound_locally = !matches!(bound, BindAddr::Tcp(it) if !it.ip().is_loopback());
+        let is_first = self.bootstrap && self.id.is_none_or(|id| id == 1 || id == BOOTSTRAP_ID);
+        self.identity
+            && !join::plan::is_loopback(address).unwrap_or(is_bound_locally)
+            && (is_first || self.search.peers.is_some())
+            && self.search.addresses().all(|other| other == address)
     }
 
     /// Returns Raft's election timeout and heartbeat interval, in milliseconds.
@@ -264,6 +291,9 @@ impl NodeBuilder {
         if self.latency_ms.is_none() {
             loaded.driver = loaded.driver.with_failure_detector();
         }
+        if self.grants_leases {
+            loaded.driver = loaded.driver.granting_leases();
+        }
         let temp_memory = page_memory::for_temporary_files();
         let temp = TempStore::new(self.dir.clone(), temp_memory, TEMP_DISK_FREE_MIN);
         let extensions = self.extensions.iter().copied();
@@ -290,6 +320,7 @@ impl NodeBuilder {
         let bulk = dq_client::memory::for_bulk_work();
         let settings = Settings {
             searches,
+            checks_indexes: true,
             chunks_above: self.settings.chunks_above.min(bulk),
             entry_bytes_safe: dq_client::memory::beside_pages(),
             checkpoint_above,
@@ -412,6 +443,7 @@ impl NodeBuilder {
             poll,
             waker: mailbox.waker(),
             mail,
+            mailbox: mailbox.clone(),
             reader_mail,
             listener,
             node: machine,

@@ -14,6 +14,7 @@
 
 pub(crate) mod disk;
 pub(crate) mod event_loop;
+pub(crate) mod indexes;
 pub(crate) mod mailbox;
 pub(crate) mod net;
 pub(crate) mod peer;

@@ -408,6 +408,10 @@ impl Joiner {
                 return Ok(true);
             }
         }
+        // From now on, this node has been removed if the cluster does not list it.
+        if let Some(id) = found.cluster {
+            self.mailbox.send(Mail::Cluster(id));
+        }
         log::info!("node {id}: joined the cluster");
         Ok(false)
     }

@@ -270,7 +270,8 @@ pub fn next_step(
             Step::Wait(why)
         };
     }
-    let has_log = !local_node.members.servers.is_empty();
+    // A spare has no log, and neither has a node that is being rebuilt.
+    let was_member = !local_node.members.servers.is_empty() || local_node.cluster.is_some();
     let by_id = found.members.iter().find(|member| member.id == *id);
     if let Some(member) = by_id {
         return if member.address == *address {
@@ -282,7 +283,7 @@ pub fn next_step(
     if let Some(why) = unreachable(local_node, found) {
         return Step::Refuse(why);
     }
-    if has_log && !local_node.rejoin {
+    if was_member && !local_node.rejoin {
         return Step::Wait(format!(
             "node {id} was removed from the cluster: to add it again, start it with --rejoin (NodeBuilder::rejoin), \
              or in an empty directory"
@@ -794,7 +795,7 @@ fn unreachable(local_node: &LocalNode, found: &Found) -> Option<String> {
 }
 
 /// Returns whether an address is a loopback address, or `None` for a host name, which is not resolved here.
-fn is_loopback(address: &str) -> Option<bool> {
+pub(crate) fn is_loopback(address: &str) -> Option<bool> {
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
     if host == "localhost" {
         return Some(true);

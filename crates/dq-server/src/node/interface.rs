@@ -7,6 +7,7 @@ use dq_vfs::{PageNo, Version};
 use dq_wire::request::FollowerState;
 
 use super::databases::relocation::Relocation;
+use super::leader::indexes::{IndexCheck, Progress};
 use super::request::access::Access;
 use super::request::read_confirmation::{NoReadIndex, ReadId};
 use super::sessions::connection::{ConnId, Origin};
@@ -81,6 +82,8 @@ pub enum Input<'a> {
     /// The result of the [`Output::AskHandover`] for this term: false if that leader has gone, so that the next one has
     /// to be asked.
     HandoverAnswered(u64, bool),
+    /// An [`Output::CheckIndexes`] has got this far.
+    IndexesChecked(Box<IndexCheck>, Progress),
     /// Stop gracefully: reject new requests, complete those in flight, then emit [`Output::Stopped`].
     Stop,
     /// A new stream to this peer is open.
@@ -166,6 +169,8 @@ pub enum Output {
     Poll(Vec<(u64, String)>),
     /// Send HANDOVER to the leader of this term at this address, and reply with [`Input::HandoverAnswered`].
     AskHandover(String, u64),
+    /// Check a database's indexes as a client of this node, and reply with [`Input::IndexesChecked`].
+    CheckIndexes(Box<IndexCheck>),
     /// A database has reached this version. Responses that depend on it come after this output.
     Applied(Bytes, Version),
     /// The applied versions are recent enough for this read by the host application, or that could not be confirmed.

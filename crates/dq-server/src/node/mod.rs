@@ -193,6 +193,7 @@ impl Replica {
             Input::Transfer => self.transfer_away(),
             Input::Depart => self.depart(),
             Input::HandoverAnswered(term, is_final) => self.handover_answered(term, is_final),
+            Input::IndexesChecked(check, progress) => self.indexes_checked(&check, progress),
             Input::Stop => self.stop(),
             Input::PeerConnected(id) => {
                 self.record_reachable(id, true);

@@ -162,6 +162,9 @@ pub(crate) struct Connection {
     page_limit: usize,
     /// Whether a transaction has exceeded `page_limit`.
     over_page_limit: bool,
+    /// Whether a commit fails if it lowers the number of pages, and whether one has.
+    forbids_shrinking: bool,
+    wanted_to_shrink: bool,
     /// Whether the open transaction has run `PRAGMA delete_database`.
     delete_requested: bool,
     /// The database that replaces this one when the open transaction commits.
@@ -197,6 +200,8 @@ impl Connection {
             wanted_write: false,
             page_limit: usize::MAX,
             over_page_limit: false,
+            forbids_shrinking: false,
+            wanted_to_shrink: false,
             delete_requested: false,
             replacement: Replacement::default(),
             committing: false,
@@ -329,6 +334,14 @@ impl Connection {
 
     pub(crate) fn take_over_page_limit(&mut self) -> bool {
         std::mem::take(&mut self.over_page_limit)
+    }
+
+    pub(crate) fn forbid_shrinking(&mut self, on: bool) {
+        self.forbids_shrinking = on;
+    }
+
+    pub(crate) fn take_wanted_to_shrink(&mut self) -> bool {
+        std::mem::take(&mut self.wanted_to_shrink)
     }
 
     pub(crate) fn pinned(&self) -> Option<u64> {
@@ -558,12 +571,19 @@ impl Connection {
     pub(crate) fn commit_begins(&mut self) -> bool {
         let replaces = !self.replacement.is_empty();
         self.committing = !replaces && !self.delete_requested
-            || self.may_commit().is_ok() && (!replaces || self.replacement.is_complete());
+            || self.may_commit(self.replacement.len()).is_ok()
+                && (!replaces || self.replacement.is_complete());
         self.committing
     }
 
-    fn may_commit(&mut self) -> Result<(), Code> {
+    /// Checks a commit after which the database has `page_count` pages.
+    fn may_commit(&mut self, page_count: usize) -> Result<(), Code> {
+        let shrinks = |pin: &Version| page_count.max(1) < pin.page_count() as usize;
         match self.grant.as_ref().map_or(Write::None, |grant| grant.write) {
+            Write::Slot { .. } if self.forbids_shrinking && self.main().is_some_and(shrinks) => {
+                self.wanted_to_shrink = true;
+                Err(Code(sqlite::SQLITE_FULL))
+            }
             Write::Slot { .. } => Ok(()),
             Write::Refuse { code } => Err(Code(code)),
             Write::None => {
@@ -611,6 +631,23 @@ impl Connection {
         Err(Code(sqlite::SQLITE_IOERR))
     }
 
+    /// Calls `copy` for a page that is in a page file, and returns whether the copy that it returns is intact.
+    pub(crate) fn copy_stored<'c>(
+        &self,
+        page_no: PageNo,
+        copy: impl FnOnce(&[u8; PAGE_SIZE]) -> &'c [u8; PAGE_SIZE],
+    ) -> bool {
+        let (Some(version), Some(page)) = (self.main(), self.main_page(page_no)) else {
+            return false;
+        };
+        page.is_stored()
+            && matches(
+                page_no,
+                page.try_bytes(true).map(copy),
+                version.page_hash(page_no),
+            )
+    }
+
     /// Returns a page of the main file as SQLite sees it, which the caller has [checked](Connection::check).
     pub(crate) fn main_page(&self, page_no: PageNo) -> Option<&Page> {
         let version = self.main()?;
@@ -636,13 +673,14 @@ impl Connection {
 
     /// Returns a pointer to the page at `offset`. SQLite releases it with `unfetch` before the version is unpinned.
     ///
+    /// SQLite has to copy a page that is in a file. A paused query would otherwise see whatever the disk returns later.
+    ///
     /// # Errors
-    /// `refuses` has returned true for the page, which has not been read, or the page is damaged.
+    /// `refuses` has returned true for the page, which has not been read.
     pub(crate) fn fetch(
         &mut self,
         offset: u64,
         amount: usize,
-        budget: &StepBudget,
         refuses: impl FnOnce(&Page) -> bool,
     ) -> Result<Option<NonNull<u8>>, Code> {
         let is_page = amount <= PAGE_SIZE && offset.is_multiple_of(PAGE_SIZE as u64);
@@ -656,17 +694,11 @@ impl Connection {
         if refuses(page) {
             return Err(Code(sqlite::SQLITE_INTERRUPT));
         }
-        let address = page.address();
         if page.is_in_file() {
-            // A spilled page has been verified by being read.
-            let content = page.try_bytes(true);
-            let is_intact = page.is_spilled() || matches(page_no, content, pin.page_hash(page_no));
-            if !is_intact {
-                self.check(page_no, budget)?;
-            }
+            return Ok(None);
         }
         self.fetched += 1;
-        Ok(Some(address))
+        Ok(Some(page.address()))
     }
 
     pub(crate) fn unfetch(&mut self) {
@@ -712,7 +744,7 @@ impl Connection {
                 }
                 // This is the only place where a commit can fail and roll back cleanly.
                 if commit_size(&header) != 0 {
-                    self.may_commit()?;
+                    self.may_commit(commit_size(&header) as usize)?;
                 }
                 if !self
                     .wal

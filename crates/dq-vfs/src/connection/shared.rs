@@ -40,6 +40,8 @@ pub(crate) struct Shared {
     pub(crate) forbids_replacement: Cell<bool>,
     /// Whether one of them has failed for that reason.
     pub(crate) wanted_replacement: Cell<bool>,
+    /// See [`Db::has_met_duplicates_trigger`](crate::Db::has_met_duplicates_trigger).
+    pub(crate) has_met_duplicates_trigger: Cell<bool>,
     /// Whether an extension may have added functions.
     pub(crate) is_extended: bool,
     pub(crate) temp: Arc<TempStore>,
@@ -62,6 +64,7 @@ impl Shared {
             abort_cause: Cell::new(None),
             forbids_replacement: Cell::new(false),
             wanted_replacement: Cell::new(false),
+            has_met_duplicates_trigger: Cell::new(false),
             is_extended: false,
             temp,
             reads: ReadSet::default(),

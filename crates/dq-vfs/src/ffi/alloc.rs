@@ -10,6 +10,9 @@
 //! and SQLite fails the statement with SQLITE_NOMEM. The check happens at allocation time because a statement's memory
 //! use is not known in advance. Writers have their own permits, so readers cannot starve them.
 //!
+//! **Preparing.** A parse tree consists of small allocations, and can take 30 times the size of its SQL. So everything counts
+//! while a statement is being prepared, and no permit helps.
+//!
 //! The wrapper is not installed on the system's SQLite, and cannot be installed once SQLite is initialised. There is
 //! then no budget, and usage comes from `sqlite3_db_status`, which is linear in the number of objects and misses
 //! sorters and virtual tables.
@@ -55,6 +58,10 @@ fn large(bytes: usize) -> usize {
 
 /// Returns whether an allocation of `before` bytes, 0 for a new one, may grow to `wanted`.
 fn may_grow(before: usize, wanted: c_int) -> bool {
+    if BALANCE.get() + (wanted as isize - before as isize) > CEILING.get() {
+        HAS_HIT_CEILING.set(true);
+        return false;
+    }
     let growth = large(wanted as usize).saturating_sub(large(before));
     growth == 0 || admit(growth, large_value_bytes())
 }
@@ -75,6 +82,9 @@ fn count(before: usize, after: usize) {
 thread_local! {
     /// Bytes that SQLite has allocated on this thread, minus those that it has freed on it.
     static BALANCE: Cell<isize> = const { Cell::new(0) };
+    /// The balance above which allocations fail.
+    static CEILING: Cell<isize> = const { Cell::new(isize::MAX) };
+    static HAS_HIT_CEILING: Cell<bool> = const { Cell::new(false) };
 }
 
 /// The memory of one connection in bytes.
@@ -260,7 +270,7 @@ thread_local! {
 enum State {
     Unlimited,
     Limited { budget: MemoryBudget, held: usize },
-    HasPermit,
+    HasPermit { budget: MemoryBudget },
 }
 
 /// The limit that applies to a statement's large values.
@@ -309,7 +319,7 @@ struct BudgetGuard(MemoryBudget);
 
 impl BudgetGuard {
     fn end(&self) -> Option<Permit> {
-        let has_permit = matches!(STATE.replace(State::Unlimited), State::HasPermit);
+        let has_permit = matches!(STATE.replace(State::Unlimited), State::HasPermit { .. });
         has_permit.then(|| Permit(self.0.taken()))
     }
 }
@@ -318,6 +328,25 @@ impl Drop for BudgetGuard {
     fn drop(&mut self) {
         self.end();
     }
+}
+
+/// How many copies of its SQL a statement may hold beyond the budget, which lets a large literal through.
+const SQL_COPIES: usize = 4;
+
+/// The least budget for preparing a statement, which may have to load the schema.
+const PREPARE_BYTES_MIN: usize = 16 << 20;
+
+/// Runs `prepare` for `sql_size` bytes of SQL within this thread's budget. Also returns whether it has needed more.
+pub(crate) fn limit_prepare<T>(sql_size: usize, prepare: impl FnOnce() -> T) -> (T, bool) {
+    let (State::Limited { budget, .. } | State::HasPermit { budget }) = STATE.get() else {
+        return (prepare(), false);
+    };
+    let bytes_max = (budget.bytes_max.max(PREPARE_BYTES_MIN))
+        .saturating_add(sql_size.saturating_mul(SQL_COPIES));
+    let outer = CEILING.replace(BALANCE.get().saturating_add_unsigned(bytes_max));
+    let prepared = prepare();
+    CEILING.set(outer);
+    (prepared, HAS_HIT_CEILING.take())
 }
 
 /// Returns whether this thread may allocate `bytes` more, when the whole process holds `in_use`.
@@ -331,7 +360,7 @@ fn admit(bytes: usize, in_use: usize) -> bool {
     let state = if held <= EXEMPT_BYTES || in_use + bytes <= budget.bytes_max {
         State::Limited { budget, held }
     } else if (taken.fetch_update(Ordering::Relaxed, Ordering::Relaxed, one_more)).is_ok() {
-        State::HasPermit
+        State::HasPermit { budget }
     } else {
         WAS_REFUSED.set(true);
         return false;

@@ -57,6 +57,17 @@ unsafe extern "C" fn x_read(
             break;
         };
         connection.read_ahead(page_no);
+        let copy = |page: &[u8; PAGE_SIZE]| {
+            // SAFETY: the buffer has the size of a page, and does not overlap any.
+            unsafe {
+                deliver(buffer, 0, page);
+                &*buffer.cast()
+            }
+        };
+        if (within, have, amount) == (0, 0, PAGE_SIZE) && connection.copy_stored(page_no, copy) {
+            shared.reads.note(page_no);
+            return sqlite::SQLITE_OK;
+        }
         // Opening a connection reads the header, and must neither wait nor fail. A transaction reads it again.
         let is_opening = page_no == PageNo(1) && amount < PAGE_SIZE;
         let page = if is_opening && connection.main().is_some_and(|it| !it.is_intact(page_no)) {
@@ -278,7 +289,7 @@ unsafe extern "C" fn x_fetch(
             && shared.budget.refuse_to_wait()
     };
     let fetched = match (u64::try_from(offset), usize::try_from(amount)) {
-        (Ok(offset), Ok(amount)) => connection.fetch(offset, amount, &shared.budget, refuses),
+        (Ok(offset), Ok(amount)) => connection.fetch(offset, amount, refuses),
         _ => Ok(None),
     };
     let page = match fetched {
@@ -289,11 +300,14 @@ unsafe extern "C" fn x_fetch(
             return code.0;
         }
     };
+    // SQLite has fewer than 2^32 pages.
+    let page_no = PageNo(((offset / PAGE_SIZE as i64) as u32).saturating_add(1));
     if page.is_some() {
-        // `fetch` returns whole pages below 2^32 only.
-        let page_no = PageNo((offset / PAGE_SIZE as i64) as u32 + 1);
         shared.reads.note(page_no);
         connection.read_ahead(page_no);
+    } else if connection.main_page(page_no).is_some() {
+        // SQLite may have its copy already, and then does not call xRead.
+        shared.reads.note(page_no);
     }
     // SAFETY: guaranteed by the caller. On null, SQLite falls back to xRead. It never writes through the pointer.
     unsafe { result.write(page.map_or(std::ptr::null_mut(), |page| page.as_ptr().cast())) };

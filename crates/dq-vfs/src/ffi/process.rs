@@ -53,6 +53,12 @@ fn check_version(version: c_int) -> Result<(), Error> {
 
 static WITHOUT_MUTEXES: AtomicBool = AtomicBool::new(false);
 
+/// Returns the version of the SQLite that is linked, as a database's header has it.
+pub fn sqlite_version() -> u32 {
+    // SAFETY: it has no preconditions.
+    unsafe { sqlite::sqlite3_libversion_number() }.cast_unsigned()
+}
+
 /// Returns whether the application has put SQLite into single-thread mode. All connections of this crate then share one lock,
 /// which a statement holds while it runs.
 pub fn is_single_threaded() -> bool {

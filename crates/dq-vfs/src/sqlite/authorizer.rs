@@ -9,6 +9,9 @@ use super::stmt::string;
 use crate::connection::shared::Shared;
 use crate::{PAGE_SIZE, Version};
 
+/// The beginning of the names of the triggers with which a node stands in for a unique index that has duplicates.
+pub const DUPLICATES_TRIGGER: &str = "dq_duplicates_";
+
 /// PRAGMAs that are always refused.
 const REFUSED: [&[u8]; 4] = [
     b"wal_checkpoint",
@@ -54,6 +57,10 @@ pub(super) unsafe extern "C" fn authorize(
         return sqlite::SQLITE_OK;
     }
     (shared.effects).record(action, [first, argument], database, !trigger.is_null());
+    // SAFETY: guaranteed by the caller.
+    if unsafe { string(trigger) }.is_some_and(|it| it.starts_with(DUPLICATES_TRIGGER.as_bytes())) {
+        shared.has_met_duplicates_trigger.set(true);
+    }
     if action == sqlite::SQLITE_PRAGMA
         && let Some(pragma) = first
         && (is_ignored(pragma, argument) || sets_encoding_too_late(shared, pragma, argument))

@@ -12,7 +12,7 @@ use super::stmt::Stmt;
 use crate::connection::shared::{Deadline, Notice, Shared};
 use crate::connection::{Access, Write, WriteSet};
 use crate::ffi;
-use crate::ffi::alloc::Mark;
+use crate::ffi::alloc::{self, Mark};
 use crate::ffi::process;
 use crate::ffi::vfs::PATHNAME_MAX;
 use crate::functions::{Registered, admin, math, random};
@@ -260,10 +260,16 @@ impl Db {
         let mut tail: *const c_char = std::ptr::null();
         let start = sql.as_ptr().cast::<c_char>();
         // SAFETY: the connection is open, and this thread has entered it; `start` is valid for `length` bytes.
-        let rc = unsafe {
+        let (rc, is_too_large) = alloc::limit_prepare(sql.len(), || unsafe {
             sqlite::sqlite3_prepare_v3(entered.db(), start, length, 0, &mut stmt, &mut tail)
-        };
-        entered.check(rc)?;
+        });
+        entered.check(rc).map_err(|error| match is_too_large {
+            true => Error {
+                message: b"out of memory: preparing this statement takes more than --client-memory-mib; split it, or pass a long list as one JSON parameter for json_each".to_vec(),
+                ..error
+            },
+            false => error,
+        })?;
         let tail = if tail.is_null() {
             sql.len()
         } else {
@@ -368,6 +374,26 @@ impl Db {
     /// Returns whether, since the last call, a statement has failed because of [`Db::forbid_replacement`].
     pub fn wanted_replacement(&mut self) -> bool {
         self.handle.enter().shared().wanted_replacement.take()
+    }
+
+    /// Sets whether a commit fails if the database would have fewer pages.
+    pub fn forbid_shrinking(&mut self, on: bool) {
+        self.handle.enter().connection().forbid_shrinking(on);
+    }
+
+    /// Returns whether, since the last call, a commit has failed because of [`Db::forbid_shrinking`].
+    pub fn wanted_to_shrink(&mut self) -> bool {
+        self.handle.enter().connection().take_wanted_to_shrink()
+    }
+
+    /// Returns whether, since the last call, a statement has been prepared that runs a trigger whose name begins with
+    /// [`DUPLICATES_TRIGGER`](crate::DUPLICATES_TRIGGER).
+    pub fn has_met_duplicates_trigger(&mut self) -> bool {
+        self.handle
+            .enter()
+            .shared()
+            .has_met_duplicates_trigger
+            .take()
     }
 
     /// Returns whether the connection can be reused for another client: it has no open transaction, and no statement

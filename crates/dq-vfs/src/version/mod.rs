@@ -24,7 +24,7 @@ use std::fmt;
 use std::ops::Range;
 
 use dq_wire::sqlite_header::{
-    self, ENCODING, FORMAT, PAGE_COUNT, PREFIX, SCHEMA_COOKIE, SCHEMA_FORMAT,
+    self, ENCODING, FORMAT, PAGE_COUNT, PREFIX, SCHEMA_COOKIE, SCHEMA_FORMAT, SQLITE_VERSION,
 };
 
 use crate::connection::internal_number;
@@ -52,6 +52,7 @@ pub struct Version {
 struct Header {
     schema_cookie: u32,
     encoding: u32,
+    sqlite_version: u32,
     page_count: u32,
     has_schema_format: bool,
     has_valid_prefix: bool,
@@ -62,6 +63,7 @@ impl Header {
         Header {
             schema_cookie: page_one.be32(SCHEMA_COOKIE),
             encoding: page_one.be32(ENCODING),
+            sqlite_version: page_one.be32(SQLITE_VERSION),
             page_count: size_field(page_one),
             has_schema_format: page_one.be32(SCHEMA_FORMAT) != 0,
             has_valid_prefix: has_valid_header_prefix(page_one),
@@ -247,7 +249,7 @@ impl Version {
     ///
     /// SQLite identifies a schema by its cookie, a change counter. Different schemas in different histories can have
     /// the same cookie.
-    pub(crate) fn history(&self) -> u64 {
+    pub fn history(&self) -> u64 {
         self.history
     }
 
@@ -259,6 +261,11 @@ impl Version {
     /// Returns the text encoding in the header. It is 0 until the first table is created, and outlasts the last one.
     pub fn encoding(&self) -> u32 {
         self.header().map_or(0, |header| header.encoding)
+    }
+
+    /// Returns the version of the SQLite that last wrote the header, or 0 if that is unknown.
+    pub fn sqlite_version(&self) -> u32 {
+        self.header().map_or(0, |header| header.sqlite_version)
     }
 
     /// Returns whether a new table leaves the header's encoding as it is. SQLite writes that field only together with the

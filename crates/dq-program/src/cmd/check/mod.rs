@@ -129,7 +129,10 @@ impl Check {
         } else {
             going_back::obstacle(&report, log, sizes, is_checkpoint)
         };
-        let summary = if report.is_sound() && !is_unused {
+        let is_incomplete = analysis
+            .as_ref()
+            .is_ok_and(|it| it.missing_entries().is_some());
+        let summary = if report.is_sound() && !is_unused && !is_incomplete {
             "Intact.\n"
         } else {
             ""

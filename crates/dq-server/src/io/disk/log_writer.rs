@@ -2,8 +2,10 @@
 //!
 //! It uses group commit: writes that queue up during one `fdatasync` share the next one.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::{self, JoinHandle};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, TryRecvError, unbounded};
 use dq_raft::disk::Disk;
@@ -17,6 +19,9 @@ use crate::node::Input;
 
 /// The maximum number of batches per sync, which bounds memory use and the delay before the first report.
 const BATCHES: usize = 1024;
+
+/// The time between two syncs of the mark of what the log has synced. After a power failure, it lags by at most this much.
+const MARK_SYNC_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Work for the thread. `None` tells it to exit.
 type Work = Option<DiskWork>;
@@ -40,6 +45,7 @@ pub(crate) struct LogWriterThread {
     thread: Option<JoinHandle<LogWriter<FsDisk>>>,
     asked: u64,
     done: u64,
+    committed: Arc<AtomicU64>,
 }
 
 impl LogWriterThread {
@@ -52,6 +58,7 @@ impl LogWriterThread {
         let prepared = log.prepare(|input| mailbox.report(input));
         prepared.map_err(std::io::Error::other)?;
         let (work, queue) = unbounded();
+        let committed = log.committed();
         let thread = threads::spawn("dq-log", &mailbox.clone(), move || {
             if let Err(error) = write_until_closed(&mut log, &queue, &mailbox) {
                 mailbox.send(Mail::DiskFailed(error));
@@ -63,6 +70,7 @@ impl LogWriterThread {
             thread: Some(thread),
             asked: 0,
             done: 0,
+            committed,
         })
     }
 
@@ -93,6 +101,11 @@ impl LogWriterThread {
         self.done = id;
     }
 
+    /// See [`Log::committed`].
+    pub(crate) fn note_committed(&self, index: u64) {
+        self.committed.store(index, Ordering::Relaxed);
+    }
+
     /// Returns whether any work is in flight.
     pub(crate) fn is_busy(&self) -> bool {
         self.done < self.asked
@@ -118,8 +131,8 @@ fn write_until_closed(
     queue: &Receiver<Work>,
     mailbox: &Mailbox,
 ) -> Result<(), DiskError> {
-    let mut stopping = false;
-    while !stopping && let Some(first) = next_work(log, queue, mailbox)? {
+    let (mut stopping, mut mark_due) = (false, None);
+    while !stopping && let Some(first) = next_work(log, queue, mailbox, &mut mark_due)? {
         let more = queue.try_iter().take(BATCHES - 1).map_while(|work| {
             stopping = work.is_none();
             work
@@ -134,7 +147,21 @@ fn write_until_closed(
             });
         })?;
     }
+    log.note_committed();
     Ok(())
+}
+
+/// Syncs the mark if that is `due`, and returns how long it is until it has to be synced again.
+fn sync_mark(log: &mut Log<impl Disk>, due: &mut Option<Instant>) -> Result<Duration, DiskError> {
+    let now = Instant::now();
+    if due.take_if(|due| *due <= now).is_some() {
+        log.note_committed();
+        log.writer.sync_mark()?;
+    }
+    if log.writer.has_unsynced_mark() {
+        due.get_or_insert(now + MARK_SYNC_INTERVAL);
+    }
+    Ok(due.map_or(Duration::MAX, |due| due - now))
 }
 
 /// Waits for work, preallocating log space first.
@@ -142,11 +169,13 @@ fn next_work(
     log: &mut Log<impl Disk>,
     queue: &Receiver<Work>,
     mailbox: &Mailbox,
+    mark_due: &mut Option<Instant>,
 ) -> Result<Work, DiskError> {
     while log.must_prepare() {
         log.prepare(|input| mailbox.report(input))?;
     }
     loop {
+        let mut wait = sync_mark(log, mark_due)?;
         match queue.try_recv() {
             Ok(work) => return Ok(work),
             Err(TryRecvError::Disconnected) => return Ok(None),
@@ -155,11 +184,9 @@ fn next_work(
         if !log.prepare(|input| mailbox.report(input))? {
             continue;
         }
-        let wait = if log.is_full() {
-            Duration::from_millis(SPACE_RETRY_MS)
-        } else {
-            Duration::MAX
-        };
+        if log.is_full() {
+            wait = wait.min(Duration::from_millis(SPACE_RETRY_MS));
+        }
         match queue.recv_timeout(wait) {
             Ok(work) => return Ok(work),
             Err(RecvTimeoutError::Disconnected) => return Ok(None),
@@ -185,7 +212,7 @@ mod tests {
         work.send(Some(DiskWork::Persist(Persist { id: 1, ops })))
             .unwrap();
         disk.fill();
-        let next = next_work(&mut Log::new(writer), &queue, &mailbox);
+        let next = next_work(&mut Log::new(writer), &queue, &mailbox, &mut None);
         assert!(next.unwrap().is_some());
         let last = mail.try_iter().last();
         assert!(matches!(last, Some(Mail::Input(Input::DiskFull(true)))));

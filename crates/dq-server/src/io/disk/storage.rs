@@ -4,7 +4,7 @@
 //! thread and the timing.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use bytes::Bytes;
 use crossbeam_channel::Sender;
@@ -66,6 +66,7 @@ pub struct Log<D: Disk> {
     has_checkpoint: Arc<AtomicBool>,
     /// The snapshots that are to be deleted once there is a newer one.
     damaged: Vec<SnapshotName>,
+    committed: Arc<AtomicU64>,
 }
 
 impl<D: Disk> Log<D> {
@@ -77,6 +78,7 @@ impl<D: Disk> Log<D> {
             unstored_cluster: None,
             has_checkpoint: Arc::default(),
             damaged: Vec::new(),
+            committed: Arc::default(),
         }
     }
 
@@ -87,6 +89,18 @@ impl<D: Disk> Log<D> {
             has_checkpoint: checkpoints.presence(),
             ..self
         }
+    }
+
+    /// Returns where to store [`Driver::committed_on_disk`](dq_raft::Driver::committed_on_disk), which goes into the next mark
+    /// of what the log has synced. A commit thus costs the writer no work of its own.
+    pub fn committed(&self) -> Arc<AtomicU64> {
+        self.committed.clone()
+    }
+
+    /// Passes that index on to the writer.
+    pub fn note_committed(&mut self) {
+        self.writer
+            .note_committed(self.committed.load(Ordering::Relaxed));
     }
 
     /// Returns whether the last report said that the disk is full.
@@ -107,6 +121,7 @@ impl<D: Disk> Log<D> {
         mut report: impl FnMut(Input<'static>),
     ) -> Result<(), DiskError> {
         self.retry_cluster()?;
+        self.note_committed();
         let mut batch = Vec::new();
         for work in work {
             match work {

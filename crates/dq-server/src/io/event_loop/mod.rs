@@ -23,7 +23,7 @@ use mio::{Events, Interest, Poll, Token};
 use super::disk::background::Background;
 use super::disk::log_writer::LogWriterThread;
 use super::disk::snapshot_transfer::Receiver;
-use super::mailbox::{LoopEnd, Mail};
+use super::mailbox::{LoopEnd, Mail, Mailbox};
 use super::net::listener::{Listener, PendingConnections};
 use super::net::socket::{self, Socket, Sockets};
 use super::net::tls::Handshakes;
@@ -145,6 +145,8 @@ pub(crate) struct Parts {
     pub waker: LoopEnd,
     /// Messages from other threads.
     pub mail: crossbeam_channel::Receiver<Mail>,
+    /// Their sender, for the threads that the loop starts.
+    pub mailbox: Mailbox,
     pub reader_mail: crossbeam_channel::Receiver<ReaderMail>,
     /// Accepts connections.
     pub listener: Listener,
@@ -421,6 +423,9 @@ impl EventLoop {
         }
         let node = &self.parts.node;
         self.parts.reads.follow(node.driver(), node.cluster_id());
+        self.parts
+            .log_writer
+            .note_committed(node.driver().committed_on_disk());
         (self.parts.peers).look_ahead(now, self.parts.id, node.driver().configuration());
         (self.parts.background.repairer).follow(self.parts.id, node.driver(), &self.parts.peers);
         let held = self.parts.node.held_bytes();

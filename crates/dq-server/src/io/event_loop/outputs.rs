@@ -7,6 +7,7 @@ use dq_raft::{DiskOp, HeartbeatSeq, Message, Persist};
 use super::{EventLoop, LoopError};
 use crate::exec::Job;
 use crate::io::disk::storage::DiskWork;
+use crate::io::indexes;
 use crate::io::sys::clock::{now_ms, thread_cpu_micros};
 use crate::node::raft::codec;
 use crate::node::sessions::connection::ConnId;
@@ -96,6 +97,11 @@ impl EventLoop {
                 Output::Poll(members) => self.parts.peers.poll(members),
                 Output::AskHandover(address, term) => {
                     self.parts.peers.ask_handover(address, self.parts.id, term);
+                }
+                Output::CheckIndexes(check) => {
+                    let (client, node) = dq_client::pipe::pair();
+                    self.adopt_pipe(node, self.parts.mailbox.clone());
+                    indexes::start(client, &self.parts.mailbox, self.parts.id, *check);
                 }
                 Output::Applied(name, version) => {
                     let old = self.parts.reads.applied(&name, version);

@@ -125,7 +125,7 @@ fn read_status(mut rows: Rows<'_>, probed: &mut ProbeResponse) {
 }
 
 /// Reads the next response.
-pub(super) fn receive(stream: &mut Link) -> io::Result<(Header, Vec<u8>)> {
+pub(crate) fn receive(stream: &mut impl Read) -> io::Result<(Header, Vec<u8>)> {
     let mut head = [0; Header::SIZE];
     stream.read_exact(&mut head)?;
     let header = Header::decode(&head).map_err(io::Error::other)?;

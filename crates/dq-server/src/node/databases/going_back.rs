@@ -47,20 +47,12 @@ impl Replica {
         })
     }
 
-    /// Warns, once per leadership, if the entry just applied has shrunk a database while a member runs C dqlite. Peers do
-    /// not report their release, so the member may be unaffected.
-    pub(crate) fn warn_if_shrunk(&mut self, name: &[u8]) {
-        if self.databases.snapshots.last_shrink() == Some(self.databases.applied)
-            && let Some(leader) = &mut self.leadership.leader
-            && let Some(member) = self.raft.driver.peer_on_c_dqlite()
-            && !std::mem::replace(&mut leader.has_warned_of_shrink, true)
-        {
-            log::warn!(
-                "node {}: database {:?} has shrunk, and node {member} does not run dq. Members on cowsql, or on C dqlite \
-                 before 1.18.2, can take no more snapshots, and may crash or fail to restart: move them to dq",
-                self.settings.id,
-                String::from_utf8_lossy(name)
-            );
-        }
+    /// Returns why a commit must not shrink a database. Peers do not report their release, so the member may be unaffected.
+    pub(crate) fn shrink_refusal(&self) -> Option<String> {
+        let member = self.raft.driver.peer_on_c_dqlite()?;
+        Some(format!(
+            "this would shrink the database, which can break {}, since it does not run dq: move it to dq first",
+            self.raft.driver.configuration().name(member)
+        ))
     }
 }

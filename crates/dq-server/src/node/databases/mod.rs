@@ -260,6 +260,8 @@ pub struct Database {
     pub(crate) has_page_clients: bool,
     /// When the last commit of a page client was applied, in milliseconds.
     pub(crate) page_commit_at: Option<u64>,
+    /// The last entry that was applied to it came from C dqlite, which need not have left its version in the header.
+    pub(crate) is_last_written_by_c: bool,
 }
 
 impl Database {
@@ -273,6 +275,7 @@ impl Database {
             changes: ChangeLog::default(),
             has_page_clients: false,
             page_commit_at: None,
+            is_last_written_by_c: false,
         }
     }
 

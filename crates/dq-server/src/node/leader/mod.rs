@@ -23,6 +23,7 @@ use pipeline::Pipeline;
 mod bulk_budget;
 mod congestion;
 pub(crate) mod head;
+pub(crate) mod indexes;
 mod large_transaction;
 pub(crate) mod leadership_change;
 mod lost_machines;
@@ -53,7 +54,7 @@ pub(crate) struct Leader {
     pub(crate) contended: BTreeSet<Bytes>,
     /// The writes that are not applied yet.
     pub(crate) pipeline: Pipeline,
-    /// Sessions waiting for this leader to start serving.
+    /// Sessions waiting for this leader to start serving, or for a check of their database's indexes.
     pub(crate) awaiting_start: BTreeSet<ConnId>,
     /// Sessions whose membership change is waiting for another change to commit, or for a voter.
     pub(crate) awaiting_change: BTreeSet<ConnId>,
@@ -80,8 +81,8 @@ pub(crate) struct Leader {
     pub(crate) lost_machines: LostMachines,
     /// The databases whose writes are stalled.
     pub(crate) stalls: Stalls,
-    /// The warning that a database has shrunk in a mixed cluster has been logged.
-    pub(crate) has_warned_of_shrink: bool,
+    /// The databases whose indexes this leader has checked.
+    pub(crate) index_checks: indexes::IndexChecks,
 }
 
 impl Leader {

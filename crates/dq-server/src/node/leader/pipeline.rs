@@ -12,6 +12,7 @@ use dq_wire::command::trailer;
 use super::congestion::Congestion;
 use super::head::{BatchEffect, Head};
 use crate::node::databases::apply::{self, Change, EntryError};
+use crate::node::databases::{EMPTY_BASE, FINGERPRINT_TAG};
 use crate::node::{Output, Replica};
 
 /// A leader's writes that are not applied yet: batches waiting to be proposed, and entries in flight.
@@ -206,7 +207,6 @@ impl Replica {
                 Err(why) => return self.fail(format!("entry {}: {why}", entry.index)),
             },
         };
-        self.warn_if_shrunk(&name);
         if entry.is_piece() {
             // This was the transaction's last chunk.
             self.databases.unfinished.end();
@@ -248,8 +248,12 @@ impl Replica {
             }
             Change::Nothing => return Ok(None),
         };
+        let is_from_c = frames.tx_id & (FINGERPRINT_TAG | EMPTY_BASE) == 0;
         let applied = self.databases.apply(entry.term, frames)?;
         Ok(applied.map(|(name, version)| {
+            if let Some(database) = self.databases.by_name.get_mut(&name) {
+                database.is_last_written_by_c = is_from_c;
+            }
             let bytes = entry.payload.to_bytes();
             let trailer = trailer(&bytes);
             self.record_receipts(&name, trailer);

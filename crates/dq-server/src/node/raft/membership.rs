@@ -8,6 +8,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use dq_raft::log::identity::ClusterId;
 use dq_raft::{ChangeError, ChangeToken};
 use dq_wire::request::Request as WireRequest;
 use dq_wire::response::Response;
@@ -245,6 +246,13 @@ impl Replica {
         let now = self.now;
         let text = |address: &[u8]| String::from_utf8_lossy(address).into_owned();
         let started = match *request {
+            WireRequest::Add { address, .. } if self.must_stay_alone() => {
+                let (own, new) = (&self.settings.address, text(address));
+                let message = format!(
+                    "the node at {own} was started without --peers or --join, so it would start a second cluster if it lost its disk: restart it with --peers {own},{new} (NodeBuilder::peers)"
+                );
+                return self.refuse(conn, ChangeError::BadId.code(), &message);
+            }
             WireRequest::Add { id, address } => {
                 self.assign_cluster_id(true);
                 self.raft.driver.add(now, id, &text(address)).map(Some)
@@ -268,6 +276,14 @@ impl Replica {
             _ => return,
         };
         self.membership(conn, started);
+    }
+
+    /// Returns whether this node refuses its first new member. After a recovery, the operator must not be held up.
+    fn must_stay_alone(&self) -> bool {
+        self.settings.bootstraps_alone
+            && self.settings.first_members == 0
+            && self.raft.driver.configuration().servers.len() == 1
+            && !self.cluster_id().is_some_and(ClusterId::is_after_recovery)
     }
 
     /// Parks the request until Raft completes it, or responds with Raft's error immediately.

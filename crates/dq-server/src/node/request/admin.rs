@@ -212,6 +212,7 @@ impl Replica {
         report.no_deltas_because = self.why_no_deltas();
         report.log_has_deltas = self.raft.driver.deltas_term().is_some();
         report.has_checkpoint = self.databases.snapshots.has_checkpoint();
+        report.bootstraps_alone = self.settings.bootstraps_alone;
         report.host = self.settings.host.clone();
         let counters = self.counters();
         let mut requests = RequestReport::default();

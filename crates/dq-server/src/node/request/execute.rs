@@ -86,11 +86,17 @@ impl Replica {
             _ => true,
         };
         if needs_leader {
+            let is_held_back = match &request.state {
+                State::AwaitingLeader(Task::Open(opening)) => {
+                    self.is_serving() && self.awaits_index_check(opening)
+                }
+                _ => false,
+            };
             let Some(leader) = &mut self.leadership.leader else {
                 self.finish_refused(conn, &NOT_LEADER);
                 return false;
             };
-            if !leader.serving {
+            if !leader.serving || is_held_back {
                 leader.awaiting_start.insert(conn.id);
                 return false;
             }
@@ -164,6 +170,9 @@ impl Replica {
             if std::mem::replace(&mut session.transaction_limit, limit) != limit {
                 handle.db().set_page_limit(limit);
             }
+            handle
+                .db()
+                .forbid_shrinking(self.raft.driver.peer_on_c_dqlite().is_some());
         }
         let refuse = if self.raft.driver.transferring() {
             Some(codes::NOT_LEADER)
@@ -264,6 +273,18 @@ impl Replica {
             } else if self.raft.driver.is_out_of_space() {
                 *message = self.raft.no_space_message().into();
             }
+        }
+        if let Outcome::Failed { code, message, .. } = &mut outcome
+            && handle.db().wanted_to_shrink()
+        {
+            (*code, *message) = (
+                FULL.code,
+                self.shrink_refusal()
+                    .map_or(FULL.message.into(), String::into_bytes),
+            );
+        }
+        if !write_sets.is_empty() && handle.db().has_met_duplicates_trigger() {
+            self.watch_duplicates(&name);
         }
         if let Outcome::Failed {
             code: NOT_AUTHORIZED,

@@ -21,6 +21,7 @@ use crate::error::NOT_LEADER;
 use crate::exec::{Handle, TypedNull};
 use crate::node::databases::Database;
 use crate::node::leader::head::Head;
+use crate::node::leader::indexes::CHECKER_VFS;
 use crate::node::sessions::connection::{Conn, Session, Stage};
 use crate::node::{Output, Replica};
 use crate::transaction::Transaction;
@@ -45,6 +46,8 @@ pub struct OpenRequest {
     pub read_only: bool,
     /// It is opened for page requests instead of SQL.
     pub for_pages: bool,
+    /// It is opened by the node's own check of its indexes.
+    pub is_checker: bool,
     /// The id under which the session's writes get receipts.
     pub id: Option<SessionId>,
 }
@@ -110,6 +113,7 @@ impl OpenRequest {
             driver,
             read_only: only_reads(flags),
             for_pages: vfs == VFS_PAGES,
+            is_checker: vfs == CHECKER_VFS,
             id: None,
         })
     }

@@ -800,6 +800,11 @@ impl Replica {
         if let Err(why) = checked {
             return self.reject_pages(conn, name, &why);
         }
+        if page_count < head.page_count()
+            && let Some(why) = self.shrink_refusal()
+        {
+            return self.reject_write(conn, name, FULL.code, &why);
+        }
         if self.raft.driver.transferring() {
             return self.reject_write(conn, name, NOT_LEADER.code, NOT_LEADER.message);
         }

@@ -140,6 +140,7 @@ impl Snapshots {
     }
 
     /// Returns the last entry since the newest snapshot that made a database smaller.
+    #[cfg(test)]
     pub(crate) fn last_shrink(&self) -> Option<u64> {
         self.last_shrink
     }

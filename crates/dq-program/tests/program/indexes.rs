@@ -1,0 +1,108 @@
+//! Indexes that another SQLite has computed differently.
+
+use std::fs;
+
+use dq_blackbox::assert_contains;
+use dq_blackbox::program::{Run, dq_server};
+use dq_blackbox::servers::Server;
+use dq_blackbox::testutil::{Sql, TIMEOUT, fails_with, lead_again, pool, single, wait_for_log};
+use dq_wire::sqlite_header::SQLITE_VERSION;
+
+const CHECKS: &str = "checking its indexes";
+const CONSTRAINT_TRIGGER: i32 = 1811;
+const CONSTRAINT_UNIQUE: i32 = 2067;
+
+/// Returns a node whose database `db` was made by a SQLite of this `version`, in which `abs` did what `sign` does now, and
+/// `sign` what `abs` does.
+fn node_with(version: u32, sql: &str) -> Server {
+    let (server, dir) = (single(&[]), tempfile::tempdir().expect("a directory"));
+    let file = dir.path().join("db");
+    let swap = |sql: &str| {
+        sql.replace("abs(", "?(")
+            .replace("sign(", "abs(")
+            .replace("?(", "sign(")
+    };
+    let db = rusqlite::Connection::open(&file).expect("it is opened");
+    db.execute_batch(&swap(sql)).expect("it is valid");
+    let swap_back = "PRAGMA writable_schema = ON;
+        UPDATE sqlite_schema SET sql = replace(replace(replace(sql, 'abs(', '?('), 'sign(', 'abs('), '?(', 'sign(')";
+    db.execute_batch(swap_back).expect("it is valid");
+    drop(db);
+    let mut content = fs::read(&file).expect("it is read");
+    content[SQLITE_VERSION..][..4].copy_from_slice(&version.to_be_bytes());
+    fs::write(&file, content).expect("it is written");
+    let mut restore = dq_server(["restore", "--server", server.address(), "--database", "db"]);
+    restore.arg(file).succeeds();
+    server
+}
+
+const PRICES: &str =
+    "CREATE TABLE price (n, cents AS (abs(n))); INSERT INTO price VALUES (-2), (1), (2), (3);";
+
+#[test]
+fn indexes_are_rebuilt_once() {
+    for (index, query) in [
+        ("(abs(n))", "abs(n) = 2"),
+        ("(cents)", "cents = 2"),
+        ("(n) WHERE abs(n) = 2", "abs(n) = 2 AND n > -9"),
+    ] {
+        let mut server = node_with(
+            3_040_001,
+            &format!("{PRICES} CREATE INDEX i ON price {index}"),
+        );
+        let query = format!("SELECT count(*) FROM price INDEXED BY i WHERE {query}");
+        assert_eq!(pool([&server], "db").number(&query), 2, "{index}");
+        server.kill().expect("it is killed");
+        lead_again(&mut server);
+        pool([&server], "db").check_integrity();
+        assert_eq!(server.log().matches(CHECKS).count(), 1, "{index}");
+    }
+}
+
+#[test]
+fn index_of_an_application_is_left_alone() {
+    for (version, term) in [(0, "abs(n)"), (3_040_001, "lower(abs(n))")] {
+        let server = node_with(
+            version,
+            &format!("{PRICES} CREATE INDEX i ON price ({term})"),
+        );
+        let problems = pool([&server], "db").rows::<String>("PRAGMA integrity_check");
+        assert_contains!(problems[0], "index i");
+    }
+}
+
+#[test]
+fn duplicates_stop_inserts_and_updates_until_they_are_deleted() {
+    let mut server = node_with(
+        3_040_001,
+        "CREATE TABLE fee (n, kind); CREATE UNIQUE INDEX once ON fee (sign(n) DESC, kind) WHERE kind != 'free';
+         INSERT INTO fee VALUES (1, 'it''s'), (2, 'it''s'), (-3, 'it''s'), (4, 'free'), (5, 'free');
+         CREATE TABLE other (n)",
+    );
+    let db = pool([&server], "db");
+    for write in [
+        "INSERT INTO fee VALUES (0, 'new')",
+        "UPDATE fee SET n = -n WHERE n = 4",
+    ] {
+        let error = fails_with(CONSTRAINT_TRIGGER, db.execute(write, ()));
+        assert_contains!(
+            error.to_string(),
+            "\"once\"",
+            "(sign(n), kind) = (1, 'it''s')"
+        );
+    }
+    db.run("INSERT INTO other VALUES (1)");
+    db.check_integrity();
+
+    // The next leader has no reason for a check.
+    server.kill().expect("it is killed");
+    lead_again(&mut server);
+    let db = pool([&server], "db");
+    db.run("DELETE FROM fee WHERE n = 2; INSERT INTO fee VALUES (0, 'new')");
+    wait_for_log(TIMEOUT, &server, "has no more duplicates");
+    fails_with(
+        CONSTRAINT_UNIQUE,
+        db.execute("INSERT INTO fee VALUES (9, 'it''s')", ()),
+    );
+    assert_eq!(db.number("SELECT count(*) FROM sqlite_schema"), 3);
+}

@@ -1,0 +1,138 @@
+//! A unique index that cannot be rebuilt, because this SQLite finds duplicates.
+//!
+//! It becomes an ordinary index, so that queries and `DELETE` work. Meanwhile, triggers fail each insert and update after
+//! which the table has duplicates. They use only SQL that old releases can parse, since C dqlite may lead again.
+
+use dq_vfs::DUPLICATES_TRIGGER;
+use dq_wire::sql::{Token, Tokens};
+
+use super::Index;
+use super::session::{Failure, Session, quoted};
+
+/// How SQLite stores the beginning of each kind of definition.
+const UNIQUE: &str = "CREATE UNIQUE INDEX";
+const ORDINARY: &str = "CREATE INDEX";
+
+const EVENTS: [&str; 2] = ["insert", "update"];
+
+/// How many duplicates an error names.
+const NAMED_MAX: usize = 10;
+
+fn trigger(event: &str, index: &str) -> String {
+    quoted(&format!("{DUPLICATES_TRIGGER}{event}_{index}"))
+}
+
+/// Replaces a unique index with an ordinary one and the triggers. `name` describes the database.
+pub(super) fn allow(session: &mut Session, name: &str, index: &Index) -> Result<(), Failure> {
+    let (table, (terms, _)) = (quoted(&index.table), parse(&index.sql));
+    let ordinary = index.sql.replacen(UNIQUE, ORDINARY, 1);
+    session.execute(&format!(
+        "DROP INDEX main.{}; {ordinary}",
+        quoted(&index.name)
+    ))?;
+    let query = query_for_duplicates(index);
+    let values = session.query::<1>(&format!("{query} LIMIT {NAMED_MAX}"))?;
+    let problem = format!(
+        "with this version of SQLite, the unique index {} on {table} has duplicates. Inserts and updates of that table fail \
+         until you delete them",
+        quoted(&index.name)
+    );
+    log::error!("{name}: {problem}. This query lists them: {query}");
+    let message = format!(
+        "UNIQUE constraint failed: {problem}: ({}) = ({})",
+        terms.join(", "),
+        values.concat().join("), (")
+    );
+    for event in EVENTS {
+        session.execute(&format!(
+            "CREATE TRIGGER {} AFTER {event} ON {table} WHEN EXISTS ({query}) BEGIN SELECT RAISE(ABORT, '{}'); END",
+            trigger(event, &index.name),
+            message.replace('\'', "''")
+        ))?;
+    }
+    Ok(())
+}
+
+/// Makes each such index unique again if its duplicates are gone. Returns whether none is left.
+pub(super) fn restore_uniqueness(session: &mut Session, name: &str) -> Result<bool, Failure> {
+    let prefix = format!("{DUPLICATES_TRIGGER}{}_", EVENTS[0]);
+    let guarded = session.query(&format!(
+        "SELECT substr(t.name, {0}), t.tbl_name, coalesce(i.sql, '') FROM sqlite_schema t \
+         LEFT JOIN sqlite_schema i ON i.type = 'index' AND i.name = substr(t.name, {0}) \
+         WHERE t.type = 'trigger' AND t.name GLOB '{prefix}*'",
+        prefix.len() + 1
+    ))?;
+    let mut is_done = true;
+    for index in guarded
+        .into_iter()
+        .map(|[name, table, sql]| Index { name, table, sql })
+    {
+        let mut script = EVENTS
+            .map(|it| format!("DROP TRIGGER IF EXISTS {};", trigger(it, &index.name)))
+            .concat();
+        // The user may have dropped or replaced the index instead.
+        if let Some(rest) = index.sql.strip_prefix(ORDINARY) {
+            if !session
+                .query::<1>(&format!("{} LIMIT 1", query_for_duplicates(&index)))?
+                .is_empty()
+            {
+                is_done = false;
+                continue;
+            }
+            script += &format!("DROP INDEX main.{}; {UNIQUE}{rest}", quoted(&index.name));
+        }
+        session.transaction(|session| session.execute(&script))?;
+        log::info!("{name}: the index {:?} has no more duplicates", index.name);
+    }
+    Ok(is_done)
+}
+
+fn query_for_duplicates(index: &Index) -> String {
+    let (terms, condition) = parse(&index.sql);
+    let each = |write: fn(&str) -> String| Vec::from_iter(terms.iter().map(|it| write(it)));
+    format!(
+        "SELECT {} FROM {} WHERE ({}) AND {} GROUP BY {} HAVING count(*) > 1",
+        each(|it| format!("substr(quote({it}), 1, 100)")).join(" || ', ' || "),
+        quoted(&index.table),
+        condition.unwrap_or("1"),
+        each(|it| format!("({it}) IS NOT NULL")).join(" AND "),
+        terms.join(", ")
+    )
+}
+
+/// Returns the terms of an index without their order, and the condition of a partial one.
+fn parse(sql: &str) -> (Vec<&str>, Option<&str>) {
+    let (mut tokens, mut terms, mut depth) = (Tokens::new(sql), Vec::new(), 0);
+    // It ends with a token, so that no comment swallows what is written after it.
+    let mut part = None;
+    let text = |part: Option<(usize, usize)>| part.map(|(start, end)| &sql[start..end]);
+    tokens.find(|token| *token == Token::Open);
+    while let Some(token) = tokens.next() {
+        let start = sql.len() - tokens.since_last().len();
+        let is = |word: &str| tokens.text().eq_ignore_ascii_case(word);
+        if depth == 0 && (token == Token::Close || is(",")) {
+            terms.extend(text(part.take()));
+        } else if depth > 0 || !is("WHERE") && (part.is_none() || !is("ASC") && !is("DESC")) {
+            depth += usize::from(token == Token::Open);
+            depth -= usize::from(token == Token::Close);
+            part = Some((
+                part.map_or(start, |(start, _)| start),
+                start + tokens.text().len(),
+            ));
+        }
+    }
+    (terms, text(part))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn definition_is_split_into_terms_and_condition() {
+        let sql = "CREATE INDEX \"a(\" ON t (round(x, 2) DESC, desc, y||')' COLLATE nocase asc -- ,\n) WHERE z IN (1, 2) -- end";
+        let terms = vec!["round(x, 2)", "desc", "y||')' COLLATE nocase"];
+        assert_eq!(parse(sql), (terms, Some("z IN (1, 2)")));
+        assert_eq!(parse("CREATE INDEX i ON t(-x)"), (vec!["-x"], None));
+    }
+}
