@@ -104,6 +104,8 @@ fn make_durable<D: Disk>(
     for name in &analysis.read {
         disk.sync_data(&disk.open(name)?)?;
     }
+    // The repairs may delete what a snapshot replaces, whose own name may not be durable yet.
+    disk.sync_directory()?;
     let mut was_moved = false;
     for (name, size) in &analysis.maybe_unsynced {
         let is_stored = disk.is_stored(name, *size);
