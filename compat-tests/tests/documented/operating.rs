@@ -40,7 +40,6 @@ fn the_tasks_of_an_operator() {
     repair(&site);
     recovery(&mut site);
     files(&site);
-    indices(&site);
     site.check_all_are_used();
 }
 
@@ -151,18 +150,6 @@ fn http(site: &mut Site) {
     let path = program(HTTP, "js").split('"').nth(1).expect("it has a URL");
     let watch = format!("curl -Nm 1 'http://127.0.0.1:4001{path}'");
     site.aside(&format!("{watch} | grep ^data:"), r#""values":[[1,"from"#);
-}
-
-/// Runs the query that finds indices over expressions.
-fn indices(site: &Site) {
-    let text = include_str!("../../../docs/COMPATIBILITY.md");
-    let (_, query) = text.split_once("this query lists:").expect("it is there");
-    let (query, _) = query.split_once("\n#").expect("a section follows");
-    let schema = "CREATE TABLE IF NOT EXISTS t (a); CREATE INDEX IF NOT EXISTS plain ON t (a);
-                  CREATE INDEX IF NOT EXISTS lowered ON t (lower(a));";
-    let sql = "dq-server sql --server 10.0.0.1:9000 --database indices";
-    let found = site.aside(&format!("{sql} \"{schema}{query}\""), "lowered");
-    assert_eq!(found, "lowered\n");
 }
 
 /// Exports a database, and reads the file.

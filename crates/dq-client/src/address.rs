@@ -34,7 +34,7 @@ use crate::names::{Names, OldAddresses, is_name, pinned};
 use crate::signals::Uninterrupted;
 
 /// How long a connection attempt runs alone before the name's next address is tried beside it.
-const ATTEMPT_DELAY: Duration = Duration::from_millis(100);
+const ATTEMPT_DELAY: Duration = Duration::from_millis(20);
 
 /// How often a connection attempt checks whether a lookup has brought other addresses.
 const MOVE_CHECK: Duration = Duration::from_millis(10);
@@ -398,7 +398,7 @@ fn connect_any(
         let mut pause = left.min(if gives_up.is_some() {
             MOVE_CHECK
         } else {
-            ATTEMPT_DELAY
+            Duration::from_secs(1)
         });
         if untried.len() > 0 {
             pause = pause.min(next_at - now);

@@ -172,9 +172,10 @@ impl Names {
     pub fn look_ahead<'a>(&self, members: impl IntoIterator<Item = &'a str>) {
         let names = Vec::from_iter(members.into_iter().filter(|it| is_name(it)));
         let spaced = SPACING * names.len().min(NAMES_MAX) as u32;
-        let (refresh, retry) = match self.shared.is_of_node {
-            true => (REFRESH.max(spaced), RETRY_AHEAD),
-            false => (CLIENT_REFRESH.max(spaced), CLIENT_REFRESH.max(spaced)),
+        let (refresh, retry) = if self.shared.is_of_node {
+            (REFRESH.max(spaced), RETRY_AHEAD)
+        } else {
+            (CLIENT_REFRESH.max(spaced), CLIENT_REFRESH.max(spaced))
         };
         for name in names {
             let mut table = self.table();

@@ -249,6 +249,8 @@ impl<D: Disk> Loaded<D> {
     ) -> (Replica, LogWriter<D>) {
         // A program that embeds the C library has crashed with its node, and sends nothing again.
         let expects_repeats = self.has_crashed && !settings.follows_c_dqlite;
+        // C dqlite names a snapshot after the time, whereas dq only counts those of the same entry.
+        let has_snapshot_of_c = self.snapshot.as_ref().is_some_and(|it| it.timestamp > 100);
         let mut machine = Replica::new(Start {
             settings,
             vfs,
@@ -258,6 +260,9 @@ impl<D: Disk> Loaded<D> {
         });
         if !expects_repeats {
             machine.expect_no_repeats_from_log();
+        }
+        if has_snapshot_of_c {
+            machine.loaded_snapshot_of_c();
         }
         if self.is_checkpoint {
             machine.loaded_checkpoint();

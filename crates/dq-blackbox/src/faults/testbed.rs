@@ -131,12 +131,14 @@ impl Testbed {
 
     fn start_node(&mut self, kind: Kind, parent_dir: Option<PathBuf>) {
         let number = u8::try_from(self.servers.len() + 1).expect("a small cluster");
+        let address = format!("{}:{PORT}", namespace::address(number));
+        let peers = (number == 1).then(|| format!("--peers={address}"));
         let options = Options {
             id: u64::from(number),
-            address: Some(format!("{}:{PORT}", namespace::address(number))),
+            address: Some(address),
             parent_dir,
             latency_ms: Some(self.latency_ms),
-            arguments: self.arguments.clone(),
+            arguments: self.arguments.iter().cloned().chain(peers).collect(),
             c_arguments: self.c_arguments.clone(),
             ..Options::default()
         };

@@ -81,7 +81,10 @@ fn check_prediction(files: &Files, auto_recovery: bool, coverage: &mut Coverage)
     assert!(!report.to_string().is_empty());
     assert!(disk.files() == *files, "check modified the directory");
     let dir = DataDir::with_disk(disk.clone()).expect("it is not locked");
-    let verify = |found: &Analysis| verify_snapshot(&disk, &found.recovered);
+    let verify = |found: &Analysis| match found.refusal(&options) {
+        Some(refusal) => Err(refusal.into()),
+        None => verify_snapshot(&disk, &found.recovered),
+    };
     let opened = match dir.recover_after(&options, verify) {
         Err(damage) if !damage.is::<dq_raft::RecoverError>() => {
             dir.recover_after(&options.without_newest_snapshot(&damage), verify)

@@ -100,6 +100,12 @@ fn loaded(config: Config, servers: &[Server]) -> Pool {
     pool
 }
 
+/// Returns a pool of the first server whose connections have no copy of any page yet.
+fn fresh(servers: &[Server]) -> Pool {
+    let config = within(TIMEOUT.as_secs()).retry(RetryPolicy::never());
+    pool_with(config, &servers[..1], "db")
+}
+
 fn three_nodes() -> (Vec<Server>, Pool) {
     let servers = voters(&[Kind::Dq; 3], &options("256K"));
     let pool = loaded(within(TIMEOUT.as_secs()), &servers);
@@ -288,16 +294,13 @@ fn repair_passes_over_a_silent_member_and_waits_for_one_that_is_down() {
     let (expected, query) = (rows(&pool), "SELECT length(x) FROM t WHERE id = 150");
     servers[1].pause().expect("it is paused");
     damage_rows(&servers[0], [150]);
-    assert_eq!(pool.number(query), 3008);
+    assert_eq!(fresh(&servers).number(query), 3008);
     servers[1].resume().expect("it goes on");
 
     servers[2].stop().expect("it stops");
     servers[..2].iter().for_each(|it| damage_rows(it, [150]));
-    // The first connection still has its copy of the page.
-    let config = within(TIMEOUT.as_secs()).retry(RetryPolicy::never());
-    let pool = pool_with(config, &servers, "db");
     assert_contains!(
-        fails_with(10, pool.query_one::<i64>(query, ())).to_string(),
+        fails_with(10, fresh(&servers).query_one::<i64>(query, ())).to_string(),
         NAMED
     );
     servers[2].start_again().expect("it starts");

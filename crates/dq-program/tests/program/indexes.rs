@@ -8,6 +8,9 @@ use dq_blackbox::servers::Server;
 use dq_blackbox::testutil::{Sql, TIMEOUT, fails_with, lead_again, pool, single, wait_for_log};
 use dq_wire::sqlite_header::SQLITE_VERSION;
 
+/// A version of SQLite that an earlier build of a node may have had.
+const EARLIER: u32 = 3_046_000;
+
 const CHECKS: &str = "checking its indexes";
 const CONSTRAINT_TRIGGER: i32 = 1811;
 const CONSTRAINT_UNIQUE: i32 = 2067;
@@ -43,11 +46,12 @@ const PRICES: &str =
 fn indexes_are_rebuilt_once() {
     for (index, query) in [
         ("(abs(n))", "abs(n) = 2"),
+        ("(abs(n), lower(n))", "abs(n) = 2"),
         ("(cents)", "cents = 2"),
         ("(n) WHERE abs(n) = 2", "abs(n) = 2 AND n > -9"),
     ] {
         let mut server = node_with(
-            3_040_001,
+            EARLIER,
             &format!("{PRICES} CREATE INDEX i ON price {index}"),
         );
         let query = format!("SELECT count(*) FROM price INDEXED BY i WHERE {query}");
@@ -61,10 +65,10 @@ fn indexes_are_rebuilt_once() {
 
 #[test]
 fn index_of_an_application_is_left_alone() {
-    for (version, term) in [(0, "abs(n)"), (3_040_001, "lower(abs(n))")] {
+    for version in [0, 3_040_001] {
         let server = node_with(
             version,
-            &format!("{PRICES} CREATE INDEX i ON price ({term})"),
+            &format!("{PRICES} CREATE INDEX i ON price (abs(n))"),
         );
         let problems = pool([&server], "db").rows::<String>("PRAGMA integrity_check");
         assert_contains!(problems[0], "index i");
@@ -74,7 +78,7 @@ fn index_of_an_application_is_left_alone() {
 #[test]
 fn duplicates_stop_inserts_and_updates_until_they_are_deleted() {
     let mut server = node_with(
-        3_040_001,
+        EARLIER,
         "CREATE TABLE fee (n, kind); CREATE UNIQUE INDEX once ON fee (sign(n) DESC, kind) WHERE kind != 'free';
          INSERT INTO fee VALUES (1, 'it''s'), (2, 'it''s'), (-3, 'it''s'), (4, 'free'), (5, 'free');
          CREATE TABLE other (n)",
@@ -98,11 +102,29 @@ fn duplicates_stop_inserts_and_updates_until_they_are_deleted() {
     server.kill().expect("it is killed");
     lead_again(&mut server);
     let db = pool([&server], "db");
-    db.run("DELETE FROM fee WHERE n = 2; INSERT INTO fee VALUES (0, 'new')");
+    db.run("DELETE FROM fee WHERE n = 2");
     wait_for_log(TIMEOUT, &server, "has no more duplicates");
+    db.run("INSERT INTO fee VALUES (0, 'new')");
     fails_with(
         CONSTRAINT_UNIQUE,
         db.execute("INSERT INTO fee VALUES (9, 'it''s')", ()),
     );
     assert_eq!(db.number("SELECT count(*) FROM sqlite_schema"), 3);
+}
+
+#[test]
+fn constraint_with_duplicates_takes_no_more() {
+    let server = node_with(
+        EARLIER,
+        "CREATE TABLE fee (n, s AS (sign(n)) UNIQUE); INSERT INTO fee VALUES (2), (3)",
+    );
+    let db = pool([&server], "db");
+    let error = fails_with(
+        CONSTRAINT_TRIGGER,
+        db.execute("INSERT INTO fee VALUES (4)", ()),
+    );
+    assert_contains!(error.to_string(), "(\"s\") = (1)");
+    db.run("DELETE FROM fee WHERE n = 3");
+    wait_for_log(TIMEOUT, &server, "has no more duplicates");
+    db.check_integrity();
 }

@@ -179,8 +179,8 @@ impl Loss {
     /// Returns why a node does not start without the only copy of these entries.
     pub fn refusal(&self) -> String {
         format!(
-            "{}; no other voter has these writes, so nothing was changed. Check the disk, and restore a backup. To start \
-             without them, use --auto-recovery, or DQ_AUTO_RECOVERY=true with the C library",
+            "{}; this node is the only voter, so nothing was changed. Check the disk. If the cluster has a standby, \
+             run `dq-server recover` there, and otherwise restore a backup. To start without those writes, use --auto-recovery, or DQ_AUTO_RECOVERY=true with the C library",
             self.detail
         )
     }

@@ -263,12 +263,12 @@ impl Db {
         let (rc, is_too_large) = alloc::limit_prepare(sql.len(), || unsafe {
             sqlite::sqlite3_prepare_v3(entered.db(), start, length, 0, &mut stmt, &mut tail)
         });
-        entered.check(rc).map_err(|error| match is_too_large {
-            true => Error {
-                message: b"out of memory: preparing this statement takes more than --client-memory-mib; split it, or pass a long list as one JSON parameter for json_each".to_vec(),
-                ..error
-            },
-            false => error,
+        entered.check(rc).map_err(|mut error| {
+            if is_too_large {
+                error.message = b"out of memory: preparing this statement takes more than --client-memory-mib; split it, or \
+                    pass a long list as one JSON parameter for json_each".to_vec();
+            }
+            error
         })?;
         let tail = if tail.is_null() {
             sql.len()

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use dq_raft::disk::{Cause, Disk, Listed, Operation};
 use dq_raft::log::last_nonzero;
+use dq_raft::log::synced::SYNCED_FILE;
 use dq_raft::{DiskError, FsDisk};
 use dq_wire::disk::names::FileName;
 use nix::errno::Errno;
@@ -123,6 +124,14 @@ impl Disk for Frozen {
     }
 
     fn open(&self, name: &str) -> Result<FrozenFile, DiskError> {
+        if name == SYNCED_FILE {
+            // It has moved on since the log was copied.
+            return Err(DiskError::new(
+                Operation::Open,
+                name,
+                Cause::Os(Errno::ENOENT as i32),
+            ));
+        }
         match self.files.get(name) {
             Some(file) => Ok(file.clone()),
             None => Ok(FrozenFile::Open(Arc::new(self.live.open(name)?))),

@@ -50,6 +50,7 @@ fn start(dir: &std::path::Path) -> (Testbed, [Node; 2]) {
     let mut testbed = Testbed::start_kinds(&[Kind::Dq], 0, (&[], &[]), LATENCY_MS, seed);
     // The testbed's own busy timeout is too short for a slow machine.
     let options = Options::default().with(&["--busy-timeout-ms", &TIMEOUT.as_millis().to_string()]);
+    let options = options.with(&["--peers", testbed.servers[0].address()]);
     testbed.kill(0);
     testbed.servers[0].set_arguments(options.arguments);
     testbed.start_again(0);

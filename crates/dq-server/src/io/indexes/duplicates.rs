@@ -1,19 +1,21 @@
 //! A unique index that cannot be rebuilt, because this SQLite finds duplicates.
 //!
 //! It becomes an ordinary index, so that queries and `DELETE` work. Meanwhile, triggers fail each insert and update after
-//! which the table has duplicates. They use only SQL that old releases can parse, since C dqlite may lead again.
+//! which the table has duplicates. The index of a constraint cannot be replaced, so it stays as it is until they are gone.
+//! The triggers use only SQL that old releases can parse, since C dqlite may lead again.
 
 use dq_vfs::DUPLICATES_TRIGGER;
 use dq_wire::sql::{Token, Tokens};
 
-use super::Index;
 use super::session::{Failure, Session, quoted};
+use super::{DEFINITION, Index};
 
 /// How SQLite stores the beginning of each kind of definition.
 const UNIQUE: &str = "CREATE UNIQUE INDEX";
 const ORDINARY: &str = "CREATE INDEX";
 
-const EVENTS: [&str; 2] = ["insert", "update"];
+/// The trigger for deletes does nothing, but shows a later leader that there is an index to restore.
+const EVENTS: [&str; 3] = ["insert", "update", "delete"];
 
 /// How many duplicates an error names.
 const NAMED_MAX: usize = 10;
@@ -25,11 +27,13 @@ fn trigger(event: &str, index: &str) -> String {
 /// Replaces a unique index with an ordinary one and the triggers. `name` describes the database.
 pub(super) fn allow(session: &mut Session, name: &str, index: &Index) -> Result<(), Failure> {
     let (table, (terms, _)) = (quoted(&index.table), parse(&index.sql));
-    let ordinary = index.sql.replacen(UNIQUE, ORDINARY, 1);
-    session.execute(&format!(
-        "DROP INDEX main.{}; {ordinary}",
-        quoted(&index.name)
-    ))?;
+    if !index.is_of_constraint() {
+        let ordinary = index.sql.replacen(UNIQUE, ORDINARY, 1);
+        session.execute(&format!(
+            "DROP INDEX main.{}; {ordinary}",
+            quoted(&index.name)
+        ))?;
+    }
     let query = query_for_duplicates(index);
     let values = session.query::<1>(&format!("{query} LIMIT {NAMED_MAX}"))?;
     let problem = format!(
@@ -43,11 +47,14 @@ pub(super) fn allow(session: &mut Session, name: &str, index: &Index) -> Result<
         terms.join(", "),
         values.concat().join("), (")
     );
-    for event in EVENTS {
+    let refusal = format!(
+        "SELECT RAISE(ABORT, '{}') WHERE EXISTS ({query})",
+        message.replace('\'', "''")
+    );
+    for (event, action) in EVENTS.into_iter().zip([&refusal, &refusal, "SELECT 1"]) {
+        let trigger = trigger(event, &index.name);
         session.execute(&format!(
-            "CREATE TRIGGER {} AFTER {event} ON {table} WHEN EXISTS ({query}) BEGIN SELECT RAISE(ABORT, '{}'); END",
-            trigger(event, &index.name),
-            message.replace('\'', "''")
+            "CREATE TRIGGER IF NOT EXISTS {trigger} AFTER {event} ON {table} BEGIN {action}; END"
         ))?;
     }
     Ok(())
@@ -57,8 +64,8 @@ pub(super) fn allow(session: &mut Session, name: &str, index: &Index) -> Result<
 pub(super) fn restore_uniqueness(session: &mut Session, name: &str) -> Result<bool, Failure> {
     let prefix = format!("{DUPLICATES_TRIGGER}{}_", EVENTS[0]);
     let guarded = session.query(&format!(
-        "SELECT substr(t.name, {0}), t.tbl_name, coalesce(i.sql, '') FROM sqlite_schema t \
-         LEFT JOIN sqlite_schema i ON i.type = 'index' AND i.name = substr(t.name, {0}) \
+        "SELECT substr(t.name, {0}), t.tbl_name, {DEFINITION} FROM sqlite_schema t \
+         LEFT JOIN sqlite_schema d ON d.type = 'index' AND d.name = substr(t.name, {0}) \
          WHERE t.type = 'trigger' AND t.name GLOB '{prefix}*'",
         prefix.len() + 1
     ))?;
@@ -70,16 +77,21 @@ pub(super) fn restore_uniqueness(session: &mut Session, name: &str) -> Result<bo
         let mut script = EVENTS
             .map(|it| format!("DROP TRIGGER IF EXISTS {};", trigger(it, &index.name)))
             .concat();
-        // The user may have dropped or replaced the index instead.
-        if let Some(rest) = index.sql.strip_prefix(ORDINARY) {
-            if !session
-                .query::<1>(&format!("{} LIMIT 1", query_for_duplicates(&index)))?
-                .is_empty()
-            {
+        let quoted = quoted(&index.name);
+        let restoration = match index.sql.strip_prefix(ORDINARY) {
+            Some(rest) => Some(format!("DROP INDEX main.{quoted}; {UNIQUE}{rest}")),
+            // Otherwise the user has dropped or replaced the index.
+            None => index
+                .is_of_constraint()
+                .then(|| format!("REINDEX main.{quoted}")),
+        };
+        if let Some(restoration) = restoration {
+            let query = format!("{} LIMIT 1", query_for_duplicates(&index));
+            if !session.query::<1>(&query)?.is_empty() {
                 is_done = false;
                 continue;
             }
-            script += &format!("DROP INDEX main.{}; {UNIQUE}{rest}", quoted(&index.name));
+            script += &restoration;
         }
         session.transaction(|session| session.execute(&script))?;
         log::info!("{name}: the index {:?} has no more duplicates", index.name);
@@ -91,9 +103,14 @@ fn query_for_duplicates(index: &Index) -> String {
     let (terms, condition) = parse(&index.sql);
     let each = |write: fn(&str) -> String| Vec::from_iter(terms.iter().map(|it| write(it)));
     format!(
-        "SELECT {} FROM {} WHERE ({}) AND {} GROUP BY {} HAVING count(*) > 1",
+        "SELECT {} FROM {}{} WHERE ({}) AND {} GROUP BY {} HAVING count(*) > 1",
         each(|it| format!("substr(quote({it}), 1, 100)")).join(" || ', ' || "),
         quoted(&index.table),
+        if index.is_of_constraint() {
+            " NOT INDEXED"
+        } else {
+            ""
+        },
         condition.unwrap_or("1"),
         each(|it| format!("({it}) IS NOT NULL")).join(" AND "),
         terms.join(", ")

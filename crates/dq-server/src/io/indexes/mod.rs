@@ -9,7 +9,6 @@ mod session;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use dq_client::pipe::ClientEnd;
 use dq_wire::sql::{Token, Tokens};
 
@@ -19,16 +18,20 @@ use crate::node::Input;
 use crate::node::leader::indexes::{IndexCheck, Progress};
 use session::{Failure, Session, quoted};
 
-/// The indexes whose content a function computes, with their tables and definitions.
+/// The definition of the index `d` in `sqlite_schema`. That of a constraint has none, and gets the list of its columns.
+const DEFINITION: &str = r#"coalesce(d.sql, (
+    SELECT '("' || group_concat(replace(name, '"', '""'), '", "') || '")' FROM pragma_index_info(d.name)), '')"#;
+
+/// Finds each index `d` whose content a function computes.
 const COMPUTED: &str = "\
-    SELECT i.name, t.name, coalesce(d.sql, '') FROM sqlite_schema t, pragma_index_list(t.name) i, sqlite_schema d \
+    FROM sqlite_schema t, pragma_index_list(t.name) i, sqlite_schema d \
     WHERE t.type = 'table' AND d.type = 'index' AND d.name = i.name AND (i.partial OR EXISTS ( \
         SELECT 1 FROM pragma_index_xinfo(i.name) x WHERE x.cid = -2 \
         OR x.key AND x.cid IN (SELECT cid FROM pragma_table_xinfo(t.name) WHERE hidden = 2))) \
     ORDER BY t.name";
 
-/// Applications redefine these, whereas SQLite does not change them. So an index that uses one is left to the application.
-const REDEFINED: [&str; 3] = ["lower", "upper", "like"];
+/// Applications redefine these, whereas SQLite does not change them. So an index that calls no other function is left alone.
+const REDEFINED: [&str; 2] = ["lower", "upper"];
 
 /// The least time between two looks at whether duplicates have been deleted.
 const PAUSE: Duration = Duration::from_secs(1);
@@ -37,8 +40,23 @@ const PAUSE: Duration = Duration::from_secs(1);
 struct Index {
     name: String,
     table: String,
-    /// Empty for the index of a constraint.
+    /// See [`DEFINITION`].
     sql: String,
+}
+
+impl Index {
+    fn is_of_constraint(&self) -> bool {
+        self.sql.starts_with('(')
+    }
+
+    fn calls_only_redefined(&self) -> bool {
+        let tokens = Vec::from_iter(Tokens::new(&self.sql).skip_while(|it| *it != Token::Open));
+        let calls = Vec::from_iter(tokens.windows(2).filter_map(|pair| match pair {
+            [Token::Word(name), Token::Open] => Some(name.to_ascii_lowercase()),
+            _ => None,
+        }));
+        !calls.is_empty() && calls.iter().all(|name| REDEFINED.contains(&name.as_str()))
+    }
 }
 
 /// Starts a check on a thread of its own. It ends with the leadership at the latest, which closes the session.
@@ -51,37 +69,39 @@ pub(crate) fn start(pipe: ClientEnd, mailbox: &Mailbox, id: u64, check: IndexChe
             "node {id}: database {:?}",
             String::from_utf8_lossy(&check.database)
         );
-        if let Err(error) = run(pipe, &check.database, &name, check.rebuilds, || {
-            report(Progress::Watching)
-        }) {
-            log::warn!(
-                "{name}: cannot check its indexes on expressions: {error}. If that persists, run REINDEX"
-            );
+        let rebuilt = Session::open(pipe, &check.database).and_then(|mut session| {
+            if check.rebuilds {
+                rebuild(&mut session, &name)?;
+            }
+            Ok(session)
+        });
+        match rebuilt {
+            Ok(session) => {
+                report(Progress::Watching);
+                if let Err(error) = watch(session, &name) {
+                    log::info!("{name}: no longer waiting for duplicates to be deleted: {error}");
+                }
+                report(Progress::Done);
+            }
+            Err(error) => {
+                log::error!(
+                    "{name}: cannot check its indexes on expressions, which may give wrong results: {error}. Fix that, and run REINDEX"
+                );
+                report(Progress::Failed);
+            }
         }
-        report(Progress::Done);
     };
     if let Err(error) = threads::spawn("dq-indexes", mailbox, work) {
         log::warn!("node {id}: cannot check the indexes on expressions: {error}");
-        mailbox.report(Input::IndexesChecked(Box::new(unstarted), Progress::Done));
+        mailbox.report(Input::IndexesChecked(Box::new(unstarted), Progress::Failed));
     }
 }
 
-/// `on_usable` is called once clients may use the database.
-fn run(
-    pipe: ClientEnd,
-    database: &Bytes,
-    name: &str,
-    rebuilds: bool,
-    on_usable: impl FnOnce(),
-) -> Result<(), Failure> {
-    let session = &mut Session::open(pipe, database)?;
-    if rebuilds {
-        rebuild(session, name)?;
-    }
-    on_usable();
+/// Returns once every index that had duplicates is unique again.
+fn watch(mut session: Session, name: &str) -> Result<(), Failure> {
     loop {
         let began = Instant::now();
-        match duplicates::restore_uniqueness(session, name) {
+        match duplicates::restore_uniqueness(&mut session, name) {
             Ok(true) => return Ok(()),
             Err(error) if !error.is_busy() => return Err(error),
             // Looking for duplicates takes a scan.
@@ -91,10 +111,10 @@ fn run(
 }
 
 fn rebuild(session: &mut Session, name: &str) -> Result<(), Failure> {
-    let is_redefined = |token: Token<'_>| matches!(token, Token::Word(word) if REDEFINED.iter().any(|it| it.eq_ignore_ascii_case(word)));
-    let indexes = session.query(COMPUTED)?.into_iter();
+    let query = format!("SELECT d.name, t.name, {DEFINITION} {COMPUTED}");
+    let indexes = session.query(&query)?.into_iter();
     let mut indexes = Vec::from_iter(indexes.map(|[name, table, sql]| Index { name, table, sql }));
-    indexes.retain(|index| !Tokens::new(&index.sql).any(is_redefined));
+    indexes.retain(|index| !index.calls_only_redefined());
     if indexes.is_empty() {
         return Ok(());
     }
@@ -112,7 +132,7 @@ fn rebuild(session: &mut Session, name: &str) -> Result<(), Failure> {
             for index in of_table {
                 match session.execute(&format!("REINDEX main.{}", quoted(&index.name))) {
                     Ok(()) => log::warn!("{name}: rebuilding the index {:?}, whose table fails the integrity check with this SQLite", index.name),
-                    Err(error) if error.is_duplicate() && !index.sql.is_empty() => duplicates::allow(session, name, index)?,
+                    Err(error) if error.is_duplicate() => duplicates::allow(session, name, index)?,
                     Err(error) if error.is_about_the_statement() => log::warn!("{name}: cannot rebuild the index {:?}: {error}", index.name),
                     Err(error) => return Err(error),
                 }

@@ -14,6 +14,13 @@ use crate::node::{Output, Replica};
 /// The VFS that the check names when it opens the database, so that it does not wait for itself.
 pub(crate) const CHECKER_VFS: &[u8] = b"dq-index-check";
 
+/// dq bundles no older SQLite than this. On a server or an embedded node, an older version in a header is therefore that of an
+/// application, which has loaded or written the database, unless the log or the snapshot shows that C dqlite has.
+const BUNDLED_MIN: u32 = 3_046_000;
+
+/// How soon a check that has failed is repeated, in milliseconds.
+const RETRY_MS: u64 = 60_000;
+
 /// A check of one database's indexes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct IndexCheck {
@@ -31,17 +38,34 @@ pub enum Progress {
     Rebuilding,
     /// It is waiting for duplicates to be deleted.
     Watching,
-    /// It has ended, perhaps with an error.
+    /// It has ended.
     Done,
+    /// It could not rebuild the indexes.
+    Failed,
 }
 
-/// The latest check of each database in this leadership, with the history that it had. A restore starts another.
-pub(crate) type IndexChecks = BTreeMap<Bytes, (Progress, u64)>;
+/// The latest check of each database in this leadership.
+pub(crate) type IndexChecks = BTreeMap<Bytes, Latest>;
+
+#[derive(Debug)]
+pub(crate) struct Latest {
+    progress: Progress,
+    /// The history that the database had. A restore starts another.
+    history: u64,
+    /// When it began, in milliseconds.
+    began: u64,
+}
 
 impl Replica {
+    /// Notes that the snapshot which this node has loaded was written by C dqlite.
+    pub(crate) fn loaded_snapshot_of_c(&mut self) {
+        let databases = self.databases.by_name.values_mut();
+        databases.for_each(|it| it.is_last_written_by_c = true);
+    }
+
     /// Returns whether an OPEN has to wait for a check, which this starts if it is due.
     pub(crate) fn awaits_index_check(&mut self, opening: &OpenRequest) -> bool {
-        let is_client = !opening.for_pages && !opening.read_only && !opening.is_checker;
+        let is_client = !opening.for_pages && !opening.is_checker;
         let database = self
             .databases
             .by_name
@@ -51,17 +75,24 @@ impl Replica {
             return false;
         };
         let written_by = database.committed.sqlite_version();
-        let is_foreign = written_by != dq_vfs::sqlite_version() || database.is_last_written_by_c;
-        let has_own_sqlite = written_by == 0 || database.page_commit_at.is_some();
-        match leader.index_checks.get(&opening.name) {
-            Some((Progress::Rebuilding, _)) => true,
-            Some((_, history)) if *history == database.committed.history() => false,
-            _ if is_foreign && !has_own_sqlite && !database.committed.holds_nothing() => {
-                self.start_index_check(&opening.name, true);
-                true
+        let is_of_node =
+            written_by >= BUNDLED_MIN || written_by > 0 && self.settings.follows_c_dqlite;
+        let has_changed = is_of_node
+            && written_by != dq_vfs::sqlite_version()
+            && database.page_commit_at.is_none();
+        let is_due = match leader.index_checks.get(&opening.name) {
+            Some(it) if it.progress == Progress::Rebuilding => return true,
+            Some(it) if it.progress == Progress::Failed => self.now >= it.began + RETRY_MS,
+            Some(it) if it.history == database.committed.history() => false,
+            _ => {
+                (has_changed || database.is_last_written_by_c)
+                    && !database.committed.holds_nothing()
             }
-            _ => false,
+        };
+        if is_due {
+            self.start_index_check(&opening.name, true);
         }
+        is_due
     }
 
     /// Makes sure that an index gets its uniqueness back, after a client has met the triggers that stand in for it.
@@ -71,9 +102,7 @@ impl Replica {
             .leader
             .as_ref()
             .and_then(|it| it.index_checks.get(name));
-        if self.settings.checks_indexes
-            && latest.is_none_or(|(progress, _)| *progress == Progress::Done)
-        {
+        if self.settings.checks_indexes && latest.is_none_or(|it| it.progress == Progress::Done) {
             self.start_index_check(name, false);
         }
     }
@@ -90,9 +119,15 @@ impl Replica {
         } else {
             Progress::Watching
         };
-        leader
-            .index_checks
-            .insert(name.clone(), (progress, database.committed.history()));
+        let (history, began) = (database.committed.history(), self.now);
+        leader.index_checks.insert(
+            name.clone(),
+            Latest {
+                progress,
+                history,
+                began,
+            },
+        );
         let (database, term) = (name.clone(), self.raft.driver.term());
         self.out
             .push_back(Output::CheckIndexes(Box::new(IndexCheck {
@@ -108,11 +143,11 @@ impl Replica {
         let Some(leader) = self.leadership.leader.as_mut().filter(|_| is_current) else {
             return;
         };
-        if let Some((known, _)) = leader.index_checks.get_mut(&check.database) {
-            *known = progress;
+        if let Some(latest) = leader.index_checks.get_mut(&check.database) {
+            latest.progress = progress;
         }
         if let Some(database) = self.databases.by_name.get_mut(&check.database) {
-            database.is_last_written_by_c = false;
+            database.is_last_written_by_c &= progress == Progress::Failed;
         }
         for id in std::mem::take(&mut leader.awaiting_start) {
             self.sessions.wake_by_id(id);

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use dq_raft::log::identity::ClusterId;
-use dq_raft::{ChangeError, ChangeToken};
+use dq_raft::{ChangeError, ChangeToken, Unavailable};
 use dq_wire::request::Request as WireRequest;
 use dq_wire::response::Response;
 use dq_wire::{Header, Role};
@@ -139,10 +139,11 @@ impl Replica {
         let name = |id| driver.configuration().name(id);
         let failed = ChangeError::TransferFailed;
         match needs {
-            Needs::Successor(id) => {
-                let why = driver.unavailable(id)?;
-                Some((failed.code(), format!("{failed}: {} {why}", name(id))))
-            }
+            Needs::Successor(id) => Some(match driver.unavailable(id)? {
+                // Programs may expect C dqlite's message for a voter that is down.
+                Unavailable::Silent => (failed.code(), failed.to_string()),
+                why => (failed.code(), format!("{failed}: {} {why}", name(id))),
+            }),
             _ if driver.is_committing_change() => {
                 Some((ChangeError::Busy.code(), ChangeError::Busy.to_string()))
             }

@@ -85,13 +85,13 @@ impl Replica {
             State::AwaitingLeader(Task::Sql(_)) => !reads_here,
             _ => true,
         };
-        if needs_leader {
-            let is_held_back = match &request.state {
-                State::AwaitingLeader(Task::Open(opening)) => {
-                    self.is_serving() && self.awaits_index_check(opening)
-                }
-                _ => false,
-            };
+        let is_held_back = match &request.state {
+            State::AwaitingLeader(Task::Open(opening)) => {
+                self.is_serving() && self.awaits_index_check(opening)
+            }
+            _ => false,
+        };
+        if needs_leader || is_held_back {
             let Some(leader) = &mut self.leadership.leader else {
                 self.finish_refused(conn, &NOT_LEADER);
                 return false;
@@ -283,7 +283,8 @@ impl Replica {
                     .map_or(FULL.message.into(), String::into_bytes),
             );
         }
-        if !write_sets.is_empty() && handle.db().has_met_duplicates_trigger() {
+        let has_ended = !write_sets.is_empty() || matches!(outcome, Outcome::Failed { .. });
+        if has_ended && handle.db().has_met_duplicates_trigger() {
             self.watch_duplicates(&name);
         }
         if let Outcome::Failed {

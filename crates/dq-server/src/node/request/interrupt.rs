@@ -115,8 +115,9 @@ impl Replica {
             };
         }
         let times_out = request.time.ends_at(self.settings.statement_timeout_ms);
-        let exceeded = times_out.is_some_and(|at| at <= self.now);
         let session = conn.session.as_ref();
+        let times_out = times_out.filter(|_| session.is_none_or(|it| !it.is_checker));
+        let exceeded = times_out.is_some_and(|at| at <= self.now);
         let outdated = session.is_some_and(|session| session.outdated);
         let unwanted = request.only_reads && next == Some(request_type::INTERRUPT);
         let leaves = has_left || request.is_cancelled;

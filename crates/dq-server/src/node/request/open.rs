@@ -208,6 +208,7 @@ impl Replica {
             sqlite: 0,
             has_caches: false,
             transaction: Transaction::default(),
+            is_checker: opening.is_checker,
             outdated: false,
             is_void: false,
             transaction_limit: limit,

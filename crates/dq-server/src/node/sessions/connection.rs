@@ -191,6 +191,8 @@ pub struct Session {
     pub is_void: bool,
     /// The size of the largest transaction that its SQLite connection allows, in bytes.
     pub transaction_limit: usize,
+    /// It is the node's own check of the indexes, to which the statement timeout does not apply.
+    pub is_checker: bool,
     /// It was opened read-only and needs no leader.
     pub read_only: bool,
     /// The text encoding that the database had when the SQLite connection was opened. SQLite cannot follow a change of it.
