@@ -28,7 +28,7 @@ pub const SCHEMA_FORMAT: usize = 44;
 pub const ENCODING: usize = 56;
 /// The offset of the change counter for which the page count is valid.
 pub const VALID_FOR: usize = 92;
-/// The version of the SQLite that last wrote the header. dq's VFS for applications stores 0 instead.
+/// The version of the SQLite that last wrote the header. A load, and dq's VFS for applications, store 0 instead.
 pub const SQLITE_VERSION: usize = 96;
 
 /// Returns whether page 1 starts with [`PREFIX`], with any number of reserved bytes.

@@ -8,7 +8,7 @@ use std::path::Path;
 use dq_client::{Session, Value};
 use dq_vfs::PAGE_SIZE;
 use dq_wire::codes::AUTH;
-use dq_wire::sqlite_header::PAGE_COUNT;
+use dq_wire::sqlite_header::{PAGE_COUNT, SQLITE_VERSION};
 use indicatif::{HumanBytes, ProgressBar};
 
 use super::input::{Input, with_suffix};
@@ -93,6 +93,8 @@ impl Image {
                 pages[PAGE_COUNT..PAGE_COUNT + 4].copy_from_slice(&size.to_be_bytes());
                 // The copy of a file in WAL mode is still marked as one.
                 pages[16..20].copy_from_slice(&HEADER);
+                // The file may be an application's, whose indexes no node must rebuild.
+                pages[SQLITE_VERSION..][..4].fill(0);
             }
             let count = (pages.len() / PAGE_SIZE) as i64;
             let sql = "SELECT dq_put_pages(?, ?)";

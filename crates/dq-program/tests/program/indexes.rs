@@ -3,7 +3,6 @@
 use std::fs;
 
 use dq_blackbox::assert_contains;
-use dq_blackbox::program::{Run, dq_server};
 use dq_blackbox::servers::Server;
 use dq_blackbox::testutil::{Sql, TIMEOUT, fails_with, lead_again, pool, single, wait_for_log};
 use dq_wire::sqlite_header::SQLITE_VERSION;
@@ -33,9 +32,12 @@ fn node_with(version: u32, sql: &str) -> Server {
     drop(db);
     let mut content = fs::read(&file).expect("it is read");
     content[SQLITE_VERSION..][..4].copy_from_slice(&version.to_be_bytes());
-    fs::write(&file, content).expect("it is written");
-    let mut restore = dq_server(["restore", "--server", server.address(), "--database", "db"]);
-    restore.arg(file).succeeds();
+    // `restore` would mark the file as an application's.
+    let mut db = pool([&server], "db").get().expect("it leads");
+    db.execute("BEGIN IMMEDIATE", ()).expect("it begins");
+    let put = db.query_row("SELECT dq_put_pages(1, ?)", (content,), |_| Ok(()));
+    put.and_then(|_| db.execute("COMMIT", ()))
+        .expect("it is replaced");
     server
 }
 
@@ -46,7 +48,6 @@ const PRICES: &str =
 fn indexes_are_rebuilt_once() {
     for (index, query) in [
         ("(abs(n))", "abs(n) = 2"),
-        ("(abs(n), lower(n))", "abs(n) = 2"),
         ("(cents)", "cents = 2"),
         ("(n) WHERE abs(n) = 2", "abs(n) = 2 AND n > -9"),
     ] {
@@ -65,10 +66,14 @@ fn indexes_are_rebuilt_once() {
 
 #[test]
 fn index_of_an_application_is_left_alone() {
-    for version in [0, 3_040_001] {
+    for (version, term) in [
+        (0, "abs(n)"),
+        (3_040_001, "abs(n)"),
+        (EARLIER, "lower(abs(n))"),
+    ] {
         let server = node_with(
             version,
-            &format!("{PRICES} CREATE INDEX i ON price (abs(n))"),
+            &format!("{PRICES} CREATE INDEX i ON price ({term})"),
         );
         let problems = pool([&server], "db").rows::<String>("PRAGMA integrity_check");
         assert_contains!(problems[0], "index i");

@@ -30,7 +30,7 @@ const COMPUTED: &str = "\
         OR x.key AND x.cid IN (SELECT cid FROM pragma_table_xinfo(t.name) WHERE hidden = 2))) \
     ORDER BY t.name";
 
-/// Applications redefine these, whereas SQLite does not change them. So an index that calls no other function is left alone.
+/// Applications redefine these, so an index that calls one is left alone if an application may have written it.
 const REDEFINED: [&str; 2] = ["lower", "upper"];
 
 /// The least time between two looks at whether duplicates have been deleted.
@@ -49,13 +49,12 @@ impl Index {
         self.sql.starts_with('(')
     }
 
-    fn calls_only_redefined(&self) -> bool {
-        let tokens = Vec::from_iter(Tokens::new(&self.sql).skip_while(|it| *it != Token::Open));
-        let calls = Vec::from_iter(tokens.windows(2).filter_map(|pair| match pair {
-            [Token::Word(name), Token::Open] => Some(name.to_ascii_lowercase()),
-            _ => None,
-        }));
-        !calls.is_empty() && calls.iter().all(|name| REDEFINED.contains(&name.as_str()))
+    fn calls_redefined(&self) -> bool {
+        let is_redefined = |name: &str| REDEFINED.iter().any(|it| it.eq_ignore_ascii_case(name));
+        let tokens = Vec::from_iter(Tokens::new(&self.sql));
+        tokens
+            .windows(2)
+            .any(|pair| matches!(pair, [Token::Word(name), Token::Open] if is_redefined(name)))
     }
 }
 
@@ -71,7 +70,7 @@ pub(crate) fn start(pipe: ClientEnd, mailbox: &Mailbox, id: u64, check: IndexChe
         );
         let rebuilt = Session::open(pipe, &check.database).and_then(|mut session| {
             if check.rebuilds {
-                rebuild(&mut session, &name)?;
+                rebuild(&mut session, &name, check.is_of_c)?;
             }
             Ok(session)
         });
@@ -110,11 +109,11 @@ fn watch(mut session: Session, name: &str) -> Result<(), Failure> {
     }
 }
 
-fn rebuild(session: &mut Session, name: &str) -> Result<(), Failure> {
+fn rebuild(session: &mut Session, name: &str, is_of_c: bool) -> Result<(), Failure> {
     let query = format!("SELECT d.name, t.name, {DEFINITION} {COMPUTED}");
     let indexes = session.query(&query)?.into_iter();
     let mut indexes = Vec::from_iter(indexes.map(|[name, table, sql]| Index { name, table, sql }));
-    indexes.retain(|index| !index.calls_only_redefined());
+    indexes.retain(|index| is_of_c || !index.calls_redefined());
     if indexes.is_empty() {
         return Ok(());
     }

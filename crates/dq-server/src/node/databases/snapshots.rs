@@ -187,6 +187,9 @@ impl Replica {
             let empty = Version::empty(self.databases.next_version());
             self.out.push_back(Output::Applied(name, empty));
         }
+        if self.raft.members.has_heard_c_last {
+            self.loaded_snapshot_of_c();
+        }
         self.databases.unfinished = Unfinished::default();
         self.sessions.stats.counters.snapshots_installed += 1;
         self.databases.applied = meta.index;

@@ -28,6 +28,8 @@ pub struct IndexCheck {
     pub database: Bytes,
     /// Whether to check and rebuild them. Otherwise, it only waits for duplicates to be deleted.
     pub rebuilds: bool,
+    /// C dqlite has written the database, so no application has done so with functions of its own.
+    pub is_of_c: bool,
     term: u64,
 }
 
@@ -85,7 +87,7 @@ impl Replica {
             Some(it) if it.progress == Progress::Failed => self.now >= it.began + RETRY_MS,
             Some(it) if it.history == database.committed.history() => false,
             _ => {
-                (has_changed || database.is_last_written_by_c)
+                (has_changed || database.is_last_written_by_c && written_by > 0)
                     && !database.committed.holds_nothing()
             }
         };
@@ -128,11 +130,13 @@ impl Replica {
                 began,
             },
         );
+        let is_of_c = database.is_last_written_by_c || self.settings.follows_c_dqlite;
         let (database, term) = (name.clone(), self.raft.driver.term());
         self.out
             .push_back(Output::CheckIndexes(Box::new(IndexCheck {
                 database,
                 rebuilds,
+                is_of_c,
                 term,
             })));
     }

@@ -170,7 +170,8 @@ impl Raft {
             Some(ours) => theirs == PeerIdentity::Named(ours),
             None => Generation::of(self.driver.log_end().0) == Generation::FIRST,
         };
-        if theirs == PeerIdentity::Unstated {
+        self.members.has_heard_c_last = theirs == PeerIdentity::Unstated;
+        if self.members.has_heard_c_last {
             self.members.on_dq.remove(&from.id);
         } else if self.driver.configuration().server(from.id).is_some() {
             self.members.on_dq.insert(from.id);

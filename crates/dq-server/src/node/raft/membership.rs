@@ -42,6 +42,8 @@ pub(crate) struct Members {
     pub(crate) cluster: Identity,
     /// The members whose last message came from dq. Unlike what a leader knows about them, this outlasts an election.
     pub(crate) on_dq: BTreeSet<u64>,
+    /// The last Raft message, which on a follower is the leader's, came from C dqlite.
+    pub(crate) has_heard_c_last: bool,
     /// The intended size of a cluster that this node bootstrapped, or 0 once it has been reached.
     pub(crate) expected: usize,
 }
