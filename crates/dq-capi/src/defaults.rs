@@ -109,7 +109,7 @@ pub(crate) fn read_mode_for_this_machine() -> ReadMode {
         log::info!("a leader serves reads under its lease, since this machine has no hypervisor");
         return ReadMode::Lease;
     }
-    log::warn!(
+    log::info!(
         "a leader confirms reads with a quorum, since a hypervisor may be able to stop this machine's clock. If it is never \
          paused, {READS}=lease makes reads faster"
     );
