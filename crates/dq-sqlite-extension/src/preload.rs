@@ -33,6 +33,7 @@ extern "C" fn before_main() {
     if std::env::var_os("LD_PRELOAD")
         .is_some_and(|list| list.to_string_lossy().contains("dq_sqlite"))
     {
+        // A panic has been printed by now, and must not unwind into the loader.
         let _ = catch_unwind(|| {
             files::start();
             directory::prepare();

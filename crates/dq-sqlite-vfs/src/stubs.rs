@@ -164,6 +164,7 @@ fn start_of(path: &Path) -> Vec<u8> {
     // Opening a FIFO would block.
     if path.is_file() {
         let file = File::options().read(true).custom_flags(OWN_READ).open(path);
+        // A file that cannot be read counts as empty.
         let _ = file.and_then(|file| file.take(4096).read_to_end(&mut start));
     }
     start

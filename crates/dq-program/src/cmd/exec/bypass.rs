@@ -144,6 +144,7 @@ fn stamp(path: &Path) -> Option<Stamp> {
     // The largest page size is stored as 1.
     let page_size = u64::from(header[16]) << 8 | u64::from(header[17]) << 16;
     let is_complete = metadata.len() >= page_size * u64::from(field(PAGE_COUNT));
+    // Most databases have no WAL.
     let wal = with_suffix(path, "-wal").metadata().ok();
     let modified = metadata.modified().ok()?;
     Some(Stamp {
