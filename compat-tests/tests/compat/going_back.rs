@@ -136,6 +136,9 @@ fn check_finds_an_interrupted_truncation() {
 #[test]
 fn database_does_not_shrink_in_a_mixed_cluster() {
     needs!(Kind::C);
+    let unmixed = voters(&[Kind::Dq; 2], &Options::default());
+    run(&unmixed[0], &[SCHEMA, GROW, SHRINK]);
+
     let servers = voters(&[Kind::Dq, Kind::C], &Options::default());
     run(&servers[0], &[SCHEMA, GROW]);
     let mut wire = Wire::connect(&servers[0]).expect("it connects");
