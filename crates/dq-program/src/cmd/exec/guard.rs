@@ -123,10 +123,7 @@ impl Guard {
                     exited = Some(status);
                 }
             });
-            if let Some(reason) = self.control.end.get() {
-                kill_descendants();
-                bail!("{reason}, so the program was killed: run this command again to stand by");
-            }
+            (self.control.check_not_killed()).inspect_err(|_| kill_descendants())?;
             match exited.map(|status| status.code()) {
                 Some(Some(code)) => return Ok(code as u8),
                 Some(None) => {
@@ -225,6 +222,14 @@ impl Control {
         self.end
             .get()
             .map_or(Ok(()), |reason| Err(reason.as_str().into()))
+    }
+
+    /// Like [`Control::check`], once the program has been started.
+    pub(super) fn check_not_killed(&self) -> Result<()> {
+        if let Some(reason) = self.end.get() {
+            bail!("{reason}, so the program was killed: run this command again to stand by");
+        }
+        Ok(())
     }
 
     fn confirm_if_asked(&self) {

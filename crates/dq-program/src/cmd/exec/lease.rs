@@ -16,6 +16,7 @@ use dq_client::{Config, Pool, RetryPolicy, Roster};
 use dq_wire::codes::{ERROR, FULL};
 pub(super) use dq_wire::lease::DATABASE;
 use dq_wire::lease::{CREATE, Fence};
+use nix::sys::signal::Signal;
 use ring::rand::{SystemRandom, generate};
 
 use super::guard::{Control, now_ms};
@@ -204,12 +205,18 @@ impl Candidate {
         while control.check().is_ok() {
             let due = control.deadline().saturating_sub(ahead);
             thread::sleep(TICK);
-            if now_ms() >= due && self.renew(control) == Some(false) {
-                let name = &self.name;
-                return control.end(format!(
-                    "another instance has taken over the lease {name:?}"
-                ));
+            if now_ms() >= due {
+                self.renew_or_end(control);
             }
+        }
+    }
+
+    fn renew_or_end(&mut self, control: &Control) {
+        if self.renew(control) == Some(false) {
+            let name = &self.name;
+            control.end(format!(
+                "another instance has taken over the lease {name:?}"
+            ));
         }
     }
 
@@ -294,6 +301,16 @@ impl Lease {
         let thread = thread::Builder::new().name("dq-lease".to_owned());
         thread.spawn(move || holder.renew_until_lost(&control))?;
         Ok(lease)
+    }
+
+    /// Fails if the program has been killed and the lease is lost. A mount kills a program whose commit the fence has
+    /// refused, perhaps before a renewal has found out why.
+    pub(super) fn explain(&mut self, status: u8) -> Result<u8> {
+        if status == 128 + Signal::SIGKILL as u8 {
+            self.holder.renew_or_end(&self.control);
+            self.control.check_not_killed()?;
+        }
+        Ok(status)
     }
 
     /// Renews the lease now, and returns whether the cluster has confirmed it.

@@ -198,7 +198,8 @@ impl Exec {
         };
         let warning = (unused::DATABASES, directory.as_path());
         let status = unused::watch(warning, &control, is_used, check, || {
-            guard.run(&self.program, &signals)
+            let status = guard.run(&self.program, &signals)?;
+            (lease.as_mut()).map_or(Ok(status), |lease| lease.explain(status))
         });
         if let Some(Err(error)) = mount.map(Mount::unmount) {
             log::warn!("cannot unmount {}: {error}", directory.display());
