@@ -298,7 +298,7 @@ impl Names {
     ) -> io::Result<Dialled> {
         let deadline = deadline(timeout);
         if let Some((_, endpoint)) = pinned(address) {
-            let socket = connect_any(&[endpoint], deadline, None)?;
+            let socket = connect_any(&[endpoint], None, deadline, None)?;
             return Ok(Dialled {
                 socket,
                 is_old: false,
@@ -310,10 +310,19 @@ impl Names {
             // A former address is often silent, and must not keep the connection from the new one.
             let has_moved = || self.has_moved(address, &answer.addresses);
             let gives_up = answer.is_provisional.then_some(&has_moved as GivesUp<'_>);
-            let is_old = answer.is_old;
-            match connect_any(&answer.addresses, deadline, gives_up) {
+            let (mut addresses, is_old) = (answer.addresses.clone(), answer.is_old);
+            // It is forgotten unless it connects, since the server may have changed to its host's other address.
+            let reached = self.replace_reached(address, None);
+            let reached = reached.filter(|_| is_one_host(&addresses));
+            addresses.sort_by_key(|it| Some(*it) != reached);
+            match connect_any(&addresses, reached, deadline, gives_up) {
+                Ok(socket) => {
+                    let reached = socket.peer_addr().ok().and_then(|it| it.as_socket());
+                    self.replace_reached(address, reached);
+                    return Ok(Dialled { socket, is_old });
+                }
                 Err(_) if answer.is_provisional && has_moved() && Instant::now() < deadline => {}
-                connected => return connected.map(|socket| Dialled { socket, is_old }),
+                Err(error) => return Err(error),
             }
         }
     }
@@ -339,15 +348,19 @@ impl Names {
 pub(crate) fn pin_each(name: &str, mut resolved: Vec<SocketAddr>) -> Vec<String> {
     resolved.sort_unstable();
     resolved.dedup();
-    let v4 = resolved.iter().filter(|address| address.is_ipv4()).count();
-    // At most one address per family means a single, possibly dual-stack, host.
-    if v4 <= 1 && resolved.len() - v4 <= 1 {
+    if is_one_host(&resolved) {
         return vec![name.to_owned()];
     }
     resolved
         .iter()
         .map(|endpoint| format!("{name} ({endpoint})"))
         .collect()
+}
+
+/// At most one address per family means a single, possibly dual-stack, host.
+fn is_one_host(addresses: &[SocketAddr]) -> bool {
+    let v4 = addresses.iter().filter(|address| address.is_ipv4()).count();
+    v4 <= 1 && addresses.len() - v4 <= 1
 }
 
 /// Opens a TCP connection to a current address of `address`. The timeout begins once the name has been looked up.
@@ -367,13 +380,18 @@ type GivesUp<'a> = &'a dyn Fn() -> bool;
 
 /// Connects to the first address that accepts. The attempts overlap as in RFC 8305, because a firewall or a broken IPv6 route
 /// can drop packets silently instead of refusing the connection.
+///
+/// `reached` is where this host has last accepted a connection. A refusal from there means that the server has most likely ended,
+/// and a quick failover depends on knowing that. So the host's other address then gets only a moment.
 fn connect_any(
     addresses: &[SocketAddr],
-    deadline: Instant,
+    reached: Option<SocketAddr>,
+    mut deadline: Instant,
     gives_up: Option<GivesUp<'_>>,
 ) -> io::Result<Socket> {
     let (mut untried, mut pending) = (addresses.iter(), Vec::new());
     let (mut last_error, mut next_at) = (io::Error::from(io::ErrorKind::NotFound), Instant::now());
+    let mut timed_out = io::Error::from(io::ErrorKind::TimedOut);
     loop {
         let now = Instant::now();
         let left = deadline.saturating_duration_since(now);
@@ -381,7 +399,7 @@ fn connect_any(
             return Err(last_error);
         }
         if left.is_zero() {
-            return Err(io::ErrorKind::TimedOut.into());
+            return Err(timed_out);
         }
         if let Some(address) = (pending.is_empty() || now >= next_at)
             .then(|| untried.next())
@@ -390,7 +408,7 @@ fn connect_any(
             // Even a short timeout leaves each address its share.
             next_at = now + ATTEMPT_DELAY.min(left / (untried.len() as u32 + 1));
             match begin_connect(*address) {
-                Ok(socket) => pending.push(socket),
+                Ok(socket) => pending.push((*address, socket)),
                 Err(error) => last_error = error,
             }
             continue;
@@ -404,9 +422,15 @@ fn connect_any(
             pause = pause.min(next_at - now);
         }
         let ended = first_writable(&pending, pause)?.map(|at| pending.remove(at));
-        match ended.map(|socket| (socket.take_error(), socket)) {
-            Some((Ok(None), socket)) => return socket.set_nonblocking(false).map(|()| socket),
-            Some((Ok(Some(error)) | Err(error), _)) => last_error = error,
+        match ended.map(|(address, socket)| (address, socket.take_error(), socket)) {
+            Some((_, Ok(None), socket)) => return socket.set_nonblocking(false).map(|()| socket),
+            Some((address, Ok(Some(error)) | Err(error), _)) => {
+                if Some(address) == reached && error.kind() == io::ErrorKind::ConnectionRefused {
+                    deadline = deadline.min(Instant::now() + ATTEMPT_DELAY);
+                    timed_out = Errno::ECONNREFUSED.into();
+                }
+                last_error = error;
+            }
             None if gives_up.is_some_and(|it| it()) => return Err(io::ErrorKind::TimedOut.into()),
             None => {}
         }
@@ -423,11 +447,11 @@ fn begin_connect(address: SocketAddr) -> io::Result<Socket> {
 }
 
 /// Waits briefly for one of these connection attempts to end, and returns its position.
-fn first_writable(sockets: &[Socket], pause: Duration) -> io::Result<Option<usize>> {
+fn first_writable(sockets: &[(SocketAddr, Socket)], pause: Duration) -> io::Result<Option<usize>> {
     let mut polled = Vec::from_iter(
         sockets
             .iter()
-            .map(|it| PollFd::new(it.as_fd(), PollFlags::POLLOUT)),
+            .map(|(_, it)| PollFd::new(it.as_fd(), PollFlags::POLLOUT)),
     );
     match poll(&mut polled, pause.as_micros().div_ceil(1000) as u16) {
         Ok(_) => Ok(polled.iter().position(|it| it.any() != Some(false))),
@@ -533,7 +557,7 @@ mod tests {
         let soon = || Instant::now() + Duration::from_millis(300);
         // The kernel drops new connection attempts once the accept backlog is full.
         let mut waiting: Vec<Socket> = (0..100)
-            .map_while(|_| connect_any(&[silent_address], soon(), None).ok())
+            .map_while(|_| connect_any(&[silent_address], None, soon(), None).ok())
             .collect();
         assert!(waiting.len() < 100);
         waiting.push(silent);
@@ -567,9 +591,42 @@ mod tests {
         let (silent_address, _sockets) = silent();
         let listener = TcpListener::bind("127.0.0.1:0").expect("bound");
         let addresses = [silent_address, listener.local_addr().expect("bound")];
-        let connected = connect_any(&addresses, deadline(Duration::from_secs(86_400)), None);
+        let connected = connect_any(
+            &addresses,
+            None,
+            deadline(Duration::from_secs(86_400)),
+            None,
+        );
         let peer = connected.expect("the second answers").peer_addr();
         assert_eq!(peer.expect("connected").as_socket(), Some(addresses[1]));
+    }
+
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn only_a_refusal_where_the_host_was_reached_ends_the_wait_for_its_silent_address() {
+        let (silent_address, _sockets) = silent();
+        // It is bound, so that no other test gets the port, but does not listen.
+        let closed = Socket::new(Domain::IPV4, socket2::Type::STREAM, None).expect("a socket");
+        let any = SocketAddr::from(([127, 0, 0, 1], 0));
+        closed.bind(&any.into()).expect("bound");
+        let refusing = closed
+            .local_addr()
+            .expect("bound")
+            .as_socket()
+            .expect("TCP");
+        let kind = |reached, timeout| {
+            let connected = connect_any(
+                &[refusing, silent_address],
+                reached,
+                deadline(timeout),
+                None,
+            );
+            connected.expect_err("nobody accepts").kind()
+        };
+        let (long, short) = (Duration::from_secs(86_400), 10 * ATTEMPT_DELAY);
+        assert_eq!(kind(Some(refusing), long), io::ErrorKind::ConnectionRefused);
+        assert_eq!(kind(Some(silent_address), short), io::ErrorKind::TimedOut);
+        assert_eq!(kind(None, short), io::ErrorKind::TimedOut);
     }
 
     #[test]

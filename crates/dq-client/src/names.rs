@@ -103,6 +103,8 @@ struct Table {
 struct Entry {
     /// The last good answer. Empty if there has been none.
     addresses: Vec<SocketAddr>,
+    /// The address that the last connection attempt has reached, if any.
+    reached: Option<SocketAddr>,
     /// Why the last lookup failed, if it did.
     failure: Option<(io::ErrorKind, String)>,
     /// When the running lookup was asked for.
@@ -262,6 +264,15 @@ impl Names {
         entry.map(|it| it.addresses.clone()).unwrap_or_default()
     }
 
+    /// Records which of a name's addresses a connection has reached, and returns the one before.
+    pub(crate) fn replace_reached(
+        &self,
+        name: &str,
+        reached: Option<SocketAddr>,
+    ) -> Option<SocketAddr> {
+        std::mem::replace(&mut self.table().entries.get_mut(name)?.reached, reached)
+    }
+
     /// Says what is wrong with the lookups of a name, if anything.
     pub(crate) fn trouble(&self, name: &str) -> Option<String> {
         let table = self.table();
@@ -358,6 +369,7 @@ impl Table {
             }
             let entry = Entry {
                 addresses: Vec::new(),
+                reached: None,
                 failure: None,
                 pending: None,
                 ended: Instant::now(),
