@@ -39,6 +39,7 @@
 //!
 //! Only the node knows which version is the head and which connection may write.
 
+mod copies;
 pub(crate) mod shared;
 pub(crate) mod temp;
 pub(crate) mod wal;
@@ -54,6 +55,7 @@ use crate::version::builder::{Replacement, ReplacementError, all_pages};
 use crate::version::stored::matches;
 use crate::version::{corrupt_page_one, deleted_page_one};
 use crate::{DamagedPage, PAGE_SIZE, Page, PageNo, ReadAhead, Version};
+use copies::Copies;
 use shared::StepBudget;
 use wal::{Part, WAL_HEADER_SIZE, Wal, commit_size, frame_page_no};
 use wal_index::{HEADER_SIZE, Region};
@@ -155,6 +157,9 @@ pub(crate) struct Connection {
     writing: Option<u64>,
     /// Number of outstanding xFetch pointers into the pinned version.
     fetched: usize,
+    /// Those of them that point to copies, and the last page that was copied.
+    copies: Copies,
+    last_copied: PageNo,
     /// Unpinned versions that are kept alive because SQLite still had pointers into them; see `unpin_if_idle`.
     still_fetched: Vec<Version>,
     write_sets: Vec<WriteSet>,
@@ -195,6 +200,8 @@ impl Connection {
             read_slots: 0,
             writing: None,
             fetched: 0,
+            copies: Copies::default(),
+            last_copied: PageNo(0),
             still_fetched: Vec::new(),
             write_sets: Vec::new(),
             wanted_write: false,
@@ -263,6 +270,7 @@ impl Connection {
 
     /// Frees memory that only serves as a cache.
     pub(crate) fn shrink(&mut self) {
+        self.copies.shrink();
         if !self.is_quiescent() {
             return;
         }
@@ -673,7 +681,7 @@ impl Connection {
 
     /// Returns a pointer to the page at `offset`. SQLite releases it with `unfetch` before the version is unpinned.
     ///
-    /// SQLite has to copy a page that is in a file. A paused query would otherwise see whatever the disk returns later.
+    /// A page in a file is [copied](copies). If it is damaged, there is no pointer, so that xRead deals with it.
     ///
     /// # Errors
     /// `refuses` has returned true for the page, which has not been read.
@@ -694,14 +702,24 @@ impl Connection {
         if refuses(page) {
             return Err(Code(sqlite::SQLITE_INTERRUPT));
         }
-        if page.is_in_file() {
-            return Ok(None);
-        }
-        self.fetched += 1;
-        Ok(Some(page.address()))
+        let address = if page.is_in_file() {
+            let last = std::mem::replace(&mut self.last_copied, page_no);
+            let next = (last.0 == page_no.0 - 1).then(|| PageNo(page_no.0.wrapping_add(1)));
+            let next = next.and_then(|it| pin.unread_page(it)).map(Page::address);
+            // A spilled page is verified by being read.
+            let is_intact = |copy: &_| {
+                page.is_spilled() || matches(page_no, Some(copy), pin.page_hash(page_no))
+            };
+            (page.try_bytes(true)).and_then(|content| self.copies.lend(content, next, is_intact))
+        } else {
+            Some(page.address())
+        };
+        self.fetched += usize::from(address.is_some());
+        Ok(address)
     }
 
-    pub(crate) fn unfetch(&mut self) {
+    pub(crate) fn unfetch(&mut self, address: *const u8) {
+        self.copies.take_back(address);
         self.fetched = self.fetched.saturating_sub(1);
         if self.fetched == 0 {
             self.still_fetched.clear();

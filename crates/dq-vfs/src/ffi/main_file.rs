@@ -319,7 +319,10 @@ unsafe extern "C" fn x_fetch(
 unsafe extern "C" fn x_unfetch(file: *mut sqlite3_file, _offset: i64, page: *mut c_void) -> c_int {
     if !page.is_null() {
         // SAFETY: guaranteed by the caller.
-        unsafe { shared(file) }.connection.borrow_mut().unfetch();
+        unsafe { shared(file) }
+            .connection
+            .borrow_mut()
+            .unfetch(page.cast());
     }
     sqlite::SQLITE_OK
 }
