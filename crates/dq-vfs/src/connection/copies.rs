@@ -57,7 +57,7 @@ impl Copies {
     pub(super) fn take_back(&mut self, address: *const u8) {
         let is_it = |buffer: &Vec<Buffer>| buffer.as_ptr().cast() == address;
         if let Some(position) = self.lent.iter().rposition(is_it) {
-            let buffer = self.lent.remove(position);
+            let buffer = self.lent.swap_remove(position);
             if self.spare.len() < SPARE_MAX {
                 self.spare.push(buffer);
             }

@@ -74,7 +74,7 @@ pub(super) fn compare(
     for (load, turns) in LOADS.iter().zip(&results) {
         for (dq, settings) in turns
             .iter()
-            .zip(["defaults", "both settings", "quorum reads"])
+            .zip(["lease reads", "both settings", "quorum reads"])
         {
             let label = format!("{}: {settings}", load.label);
             text += &results::row(&label, &turns[3], dq, failed);
