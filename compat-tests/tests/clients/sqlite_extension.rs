@@ -496,7 +496,11 @@ fn c_leader_is_refused_until_it_hands_over() {
 fn tls_is_configured_by_the_environment() {
     let (keys, authority) = (TempDir::new().expect("a directory"), Authority::new());
     let node = authority.issue(&keys.path().join("node"), &["127.0.0.1"], Flaw::None);
-    let client = authority.issue(&keys.path().join("client"), &[], Flaw::ClientsOnly);
+    let client = authority.issue(
+        &keys.path().join("client"),
+        &["127.0.0.1"],
+        Flaw::ClientsOnly,
+    );
     let bed = or_return!(Testbed::with(|| vec![testutil::start(
         Kind::Dq,
         Options::default().tls(&node)

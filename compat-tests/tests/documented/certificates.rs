@@ -12,6 +12,7 @@ const STATUS: &str = "dq-server status --server 10.0.0.1:9000 --tls-cert app1.cr
 fn the_certificates_of_the_manual_admit_nodes_and_clients() {
     needs!("dqlite", "curl");
     let mut site = Site::new(commands(SECURITY));
+    one_secret(&mut site);
     one_for_each(&mut site);
     restricted(&mut site);
     https(&mut site);
@@ -24,9 +25,29 @@ fn the_certificates_of_the_manual_admit_nodes_and_clients() {
     site.check_all_are_used();
 }
 
+fn one_secret(site: &mut Site) {
+    site.expect("dq-server secret /etc/dq/secret", &[], &["created"]);
+    site.expect("export DQ_SECRET_FILE=/etc/dq/secret", &[], &[]);
+    let mut node = site.shell(&site.here(1, "export DQ_SECRET_FILE=/etc/dq/secret; exec dq-server run --address 10.0.0.5:9000 --dir single"));
+    site.adopt(5, &mut node);
+    site.expect(
+        "dq-server cert client app --write app --secret-file /etc/dq/secret",
+        &[],
+        &["app.pem"],
+    );
+    let sql = "dq-server sql --server 10.0.0.5:9000 --database app 'SELECT 6 * 7'";
+    site.aside(&format!("{sql} --secret-file app.pem"), "42");
+    site.aside(&format!("! {sql} 2>&1"), "--secret-file");
+    site.aside(
+        "dqlite --cert app.pem --key app.pem -s 10.0.0.5:9000 app 'SELECT 6 * 7'",
+        "42",
+    );
+    site.stop(5);
+}
+
 fn one_for_each(site: &mut Site) {
     site.expect("dq-server cert ca", &[], &[]);
-    site.expect("dq-server cert client app1", &[], &[]);
+    site.expect("dq-server cert client app1 --admin", &[], &[]);
     for machine in 1..=3 {
         let own = format!("node{machine} 10.0.0.{machine}");
         let cert = "dq-server cert node node1 10.0.0.1";
@@ -50,9 +71,7 @@ fn restricted(site: &mut Site) {
         &format!("! {sql} --database sales 'CREATE TABLE t (a)' 2>&1"),
         "missing write access",
     );
-    site.expect("dq-server cert revoke reports.crt", &[], &["ca.crl"]);
-    site.stop(1);
-    site.start(1, &run(), &[("--dir", "--tls-crl ca.crl --dir")]);
+    site.expect("dq-server cert revoke reports.crt", &[], &["ca.crt"]);
     site.aside(&format!("! {status} 2>&1"), "revoked");
 }
 
@@ -78,7 +97,7 @@ fn https(site: &mut Site) {
 /// Lets the running nodes accept a client of a second CA.
 fn another_authority(site: &Site) {
     site.aside(
-        "mkdir next && cd next && dq-server cert ca && dq-server cert client app2",
+        "mkdir next && cd next && dq-server cert ca && dq-server cert client app2 --admin",
         "",
     );
     let status = STATUS.replace("app1", "next/app2");

@@ -74,7 +74,7 @@ const STATIC: &[Step] = &[
     documented("scripts/build-capi --target x86_64-unknown-linux-musl").online(),
     // A system without any library.
     aside("mkdir /opt/bare; cp target/x86_64-unknown-linux-musl/release/dq-server /opt/bare"),
-    aside("chroot /opt/bare /dq-server run --address 10.0.0.1:9000 --dir /data")
+    aside("chroot /opt/bare /dq-server run --address 10.0.0.1:9000 --dir /data --insecure")
         .after(IN_BACKGROUND),
     aside("chroot /opt/bare /dq-server sql --server 10.0.0.1:9000 --database app")
         .after("'CREATE TABLE t (a); INSERT INTO t VALUES (6); SELECT a * 7 FROM t'")
@@ -158,7 +158,7 @@ const CRATES: &[Step] = &[
     aside("cargo build; sed -i '/.peers(/d' src/main.rs; cargo build")
         .before(IN_NODE)
         .online(),
-    aside("target/reader/debug/node").after(IN_BACKGROUND),
+    aside("DQ_INSECURE=true target/reader/debug/node").after(IN_BACKGROUND),
     aside(r#"timeout 60 sh -c 'until grep "Ok(..first" /tmp/background.log; do sleep 0.1; done'"#),
     aside(r#"cargo new /opt/client; printf %s "$CLIENT_IN_RUST" >/opt/client/src/main.rs"#),
     documented("cargo add --git URL dq-client")
@@ -190,7 +190,7 @@ const SERVICE: &[Step] = &[
     aside("stat -c %U /var/lib/dq/metadata1").prints("dq"),
     aside("systemctl kill --signal KILL dq-server"),
     HAS_ITS_ROW,
-    aside(r#"printf '#!/bin/sh\necho DQ_SERVER=10.0.0.1:9000 >"$1"' >/usr/local/bin/editor"#),
+    aside(r#"printf '#!/bin/sh\nprintf "%%s\\n" DQ_SERVER=10.0.0.1:9000 DQ_SECRET_FILE=/etc/dq/secret >"$1"' >/usr/local/bin/editor"#),
     documented("editor /etc/default/dq-proxy"),
     documented("systemctl enable --now dq-proxy"),
     aside("dq-server sql --server 127.0.0.1:9010 --database app 'SELECT * FROM t'").prints("kept"),
@@ -200,7 +200,7 @@ const SERVICE: &[Step] = &[
     HAS_ITS_ROW,
     // TLS and backups, with a key and a directory that its user owns.
     aside("cd /etc/dq; dq-server cert ca; dq-server cert node node 10.0.0.1; chown dq node.key"),
-    aside("install -d -o dq /mnt/backup; sed -i -E 's/^#(tls|backup)-/\\1-/' /etc/dq/dq-server.toml"),
+    aside("install -d -o dq /mnt/backup; sed -i -E 's/^#(tls|backup)-/\\1-/; /^secret-file/d' /etc/dq/dq-server.toml"),
     aside("systemctl restart dq-server"),
     HAS_ITS_ROW,
     aside("timeout 60 sh -c 'until ls /mnt/backup/*Z/app*; do sleep 0.1; done'"),

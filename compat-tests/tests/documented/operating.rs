@@ -138,7 +138,7 @@ fn members(site: &mut Site) {
 }
 
 fn http(site: &mut Site) {
-    let run = "dq-server run --address 10.0.0.1:9000 --dir /var/lib/dq --http 127.0.0.1:4001";
+    let run = "dq-server run --address 127.0.0.1:9000 --dir /var/lib/dq --http 127.0.0.1:4001";
     site.start(1, run, &[]);
     site.expect(STATUS, &[], &["the loss of 1 voter."]);
     let execute = r#"curl -H 'Content-Type: application/json' 'http://127.0.0.1:4001/db/execute' -d '["CREATE TABLE IF NOT EXISTS note (id INTEGER PRIMARY KEY, text TEXT)", ["INSERT INTO note (text) VALUES (?)", "from curl"]]'"#;
@@ -172,7 +172,7 @@ fn recovery(site: &mut Site) {
     let member = [("3904417720=10.0.0.3", &*format!("{id}=10.0.0.1"))];
     site.expect(&format!("{recover} --dry-run"), &member, &[]);
     site.expect(recover, &member, &[]);
-    let run = "dq-server run --address 10.0.0.1:9000 --dir /var/lib/dq --http 127.0.0.1:4001";
+    let run = "dq-server run --address 127.0.0.1:9000 --dir /var/lib/dq --http 127.0.0.1:4001";
     site.start(1, run, &[]);
     site.expect(CUSTOMERS, &[], &["first"]);
 

@@ -12,7 +12,7 @@ use crate::site::Site;
 
 const PAGE: usize = 4096;
 
-const RUN: &str = "dq-server run --address 10.0.0.1:9000 --dir /var/lib/dq --http 127.0.0.1:4001";
+const RUN: &str = "dq-server run --address 127.0.0.1:9000 --dir /var/lib/dq --http 127.0.0.1:4001";
 const SQL: &str = "dq-server sql --server 10.0.0.1:9000 --database";
 
 /// Each row of `t` fills a page, and those of `long` have overflow pages.

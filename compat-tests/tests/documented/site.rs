@@ -71,7 +71,7 @@ impl Site {
         self.here(machine, &text)
     }
 
-    fn shell(&self, text: &str) -> Command {
+    pub(crate) fn shell(&self, text: &str) -> Command {
         let program = Kind::Dq.program().expect("it is built");
         let programs = program.parent().unwrap_or(Path::new(".")).display();
         let path = std::env::var("PATH").unwrap_or_default();
@@ -118,9 +118,13 @@ impl Site {
             values.push(("--address 10.0.0.1:", &own));
         }
         let command = self.command(machine, command, &values);
+        self.adopt(machine, &mut self.shell(&format!("exec {command}")));
+    }
+
+    /// Starts a process as the node of a machine.
+    pub(crate) fn adopt(&mut self, machine: u8, node: &mut Command) {
         let log = self.root.path().join(format!("{machine}.log"));
         let log = fs::File::options().append(true).create(true).open(log);
-        let mut node = self.shell(&format!("exec {command}"));
         let node = node.stdout(Stdio::null()).stderr(log.expect("a log"));
         let node = node.spawn();
         self.nodes.insert(machine, node.expect("there is a shell"));

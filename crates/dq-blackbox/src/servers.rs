@@ -296,10 +296,16 @@ impl Server {
     /// # Errors
     /// As [`probe_leader`]; with TLS, also if the handshake fails.
     pub fn probe_leader(&self) -> io::Result<String> {
-        match &self.options.tls {
-            None => probe_leader(&self.address),
-            Some(files) => ask_leader(files.connect(&self.address)?),
-        }
+        let mut arguments = self.options.arguments.iter();
+        let secret = arguments.find_map(|it| it.strip_prefix("--secret-file="));
+        let config = match (&self.options.tls, secret) {
+            (Some(files), _) => files.config(),
+            (None, Some(file)) => {
+                dq_tls::TlsConfig::from_secret_file(file).map_err(io::Error::other)?
+            }
+            (None, None) => return probe_leader(&self.address),
+        };
+        ask_leader(tls::connect(&config, &self.address)?)
     }
 
     /// Waits until this node reports `address` as the leader.
@@ -461,6 +467,11 @@ impl Server {
             command.arg("run");
             if !self.options.has_own_busy_timeout {
                 command.env("DQ_BUSY_TIMEOUT_MS", "0");
+            }
+            // Such an address is in a network namespace of a test or benchmark.
+            let address = self.address.parse::<std::net::SocketAddr>();
+            if self.options.tls.is_none() && address.is_ok_and(|it| !it.ip().is_loopback()) {
+                command.env("DQ_INSECURE", "true");
             }
         }
         command.args(["--id", &self.options.id.to_string()]);

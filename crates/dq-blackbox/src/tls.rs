@@ -111,6 +111,31 @@ impl Files {
         Files::write(dir, &pem, &key.serialize_pem(), &pem)
     }
 
+    /// Writes what `cert client NAME` of 0.10.0 did without rights, with the CA of `cert ca` in `dir`.
+    ///
+    /// # Panics
+    /// If that fails.
+    pub fn issue_without_rights(dir: &Path, name: &str) {
+        let named = |mut params: CertificateParams, name: &str| {
+            params
+                .distinguished_name
+                .push(rcgen::DnType::CommonName, name);
+            params
+        };
+        let signs = fs::read_to_string(dir.join("ca.key")).expect("there is a CA");
+        let signs = KeyPair::from_pem(&signs).expect("a key");
+        let issuer = Issuer::new(named(CertificateParams::default(), "dq authority"), signs);
+        let mut params = named(
+            CertificateParams::new(["dq".to_owned()]).expect("a name"),
+            name,
+        );
+        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key can be made");
+        let certificate = params.signed_by(&key, &issuer).expect("it signs");
+        fs::write(dir.join(format!("{name}.crt")), certificate.pem()).expect("written");
+        fs::write(dir.join(format!("{name}.key")), key.serialize_pem()).expect("written");
+    }
+
     fn write(dir: &Path, cert: &str, key: &str, ca: &str) -> Files {
         fs::create_dir_all(dir).expect("a directory");
         let file = |name: &str, pem: &str| {
@@ -150,15 +175,19 @@ impl Files {
     /// # Errors
     /// No server listens there, or the handshake fails.
     pub fn connect(&self, address: &str) -> io::Result<Secured> {
-        let stream = TcpStream::connect(address)?;
-        let limit = |left| {
-            stream.set_read_timeout(Some(left))?;
-            stream.set_write_timeout(Some(left))
-        };
-        let session = self.config().connect(address, &stream, limit, TIMEOUT)?;
-        limit(TIMEOUT)?;
-        Ok(Secured { stream, session })
+        connect(&self.config(), address)
     }
+}
+
+pub(crate) fn connect(config: &TlsConfig, address: &str) -> io::Result<Secured> {
+    let stream = TcpStream::connect(address)?;
+    let limit = |left| {
+        stream.set_read_timeout(Some(left))?;
+        stream.set_write_timeout(Some(left))
+    };
+    let session = config.connect(address, &stream, limit, TIMEOUT)?;
+    limit(TIMEOUT)?;
+    Ok(Secured { stream, session })
 }
 
 /// A connection with TLS.

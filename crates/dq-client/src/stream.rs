@@ -27,13 +27,13 @@ impl Stream {
             return Ok(Stream::Pipe(pipe));
         }
         let tls = config.tls.as_ref();
-        let network = match &config.tunnel {
+        if config.is_lxd && config.tunnel.is_none() {
+            return crate::lxd::connect(&config.names, address, old, timeout, tls);
+        }
+        let network = dq_tls::TlsConfig::dial(tls, |tls| match &config.tunnel {
             Some(tunnel) => Network::through(&**tunnel, address, timeout, tls),
-            None if config.is_lxd => {
-                return crate::lxd::connect(&config.names, address, old, timeout, tls);
-            }
             None => Network::connect(&config.names, address, old, timeout, tls),
-        };
+        });
         network.map(Stream::Network)
     }
 

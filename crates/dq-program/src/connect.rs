@@ -6,6 +6,7 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use clap::Args;
+use clap::builder::BoolishValueParser;
 use dq_client::{Cluster, Config, ErrorKind, Member, Obstacle, Roster};
 use dq_server::{TlsConfig, TlsError};
 
@@ -25,6 +26,32 @@ pub(crate) const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Why a client finds no leader through a standby or a spare. C dqlite behaves the same way.
 const ONLY_VOTERS: &str = "Only voters tell clients who the leader is";
+
+/// What to do about a node that accepts only TLS.
+pub(crate) const PASS_CREDENTIALS: &str =
+    ": pass --secret-file, or --tls-cert, --tls-key and --tls-ca";
+
+/// A refusal to listen where strangers could connect. It exits like an invalid option, since a restart would not help.
+#[derive(Debug)]
+pub(crate) struct Unprotected(pub(crate) String);
+
+impl Unprotected {
+    /// Adds the two ways out to a risk.
+    pub(crate) fn without_secret(risk: &str) -> Unprotected {
+        Unprotected(format!(
+            "{risk}: create a secret with `dq-server secret FILE`, and give it to every node with --secret-file FILE, or accept \
+             the risk with --insecure. A running cluster needs both until all nodes and clients have the secret"
+        ))
+    }
+}
+
+impl std::fmt::Display for Unprotected {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl Error for Unprotected {}
 
 /// The cluster to connect to.
 #[derive(Debug, Args)]
@@ -93,9 +120,7 @@ pub(crate) fn with_connection_advice(error: Box<dyn Error>) -> Box<dyn Error> {
         Some(Obstacle::KnowsNoLeader) => {
             ". `dq-server status` says why; if it shows a leader, pass a voter as --server"
         }
-        Some(Obstacle::TlsRequired) => {
-            ": pass --tls-cert, --tls-key and --tls-ca; `dq-server cert client` issues a certificate"
-        }
+        Some(Obstacle::TlsRequired) => PASS_CREDENTIALS,
         _ => return error,
     };
     format!("{error}{advice}").into()
@@ -134,9 +159,22 @@ pub(crate) fn trimmed(item: &str) -> Result<String, std::convert::Infallible> {
     Ok(item.trim().to_owned())
 }
 
-/// The TLS options. Either all are given, or none.
+/// The credentials: a secret, all three files of a certificate, or none.
 #[derive(Debug, Args)]
 pub(crate) struct Tls {
+    /// File with the cluster's secret, which `dq-server secret` creates, or one that `dq-server cert client` has issued from
+    /// it. It turns TLS on, and is reloaded when it changes. DQ_SECRET can hold the secret itself instead.
+    #[arg(
+        long,
+        value_name = "FILE",
+        env = "DQ_SECRET_FILE",
+        conflicts_with = "tls_cert"
+    )]
+    secret_file: Option<PathBuf>,
+    /// Allow connections without TLS. A node or proxy may then listen beyond loopback, where anyone who reaches it can read and
+    /// erase every database. With a secret or certificate, TLS is tried first, so that a cluster can turn it on node by node.
+    #[arg(long, env = "DQ_INSECURE", value_parser = BoolishValueParser::new())]
+    pub(crate) insecure: bool,
     /// Own certificate in PEM, followed by any intermediates. TLS is mutual: both ends of a TCP connection present a
     /// certificate signed by a trusted CA. Files are reloaded when they change.
     #[arg(long, value_name = "FILE", env = "DQ_TLS_CERT", requires_all = ["tls_key", "tls_ca"])]
@@ -149,6 +187,8 @@ pub(crate) struct Tls {
     tls_ca: Option<PathBuf>,
     #[arg(skip)]
     is_lxd: bool,
+    #[arg(skip)]
+    loaded: OnceLock<Result<Option<TlsConfig>, TlsError>>,
 }
 
 /// The option of the commands that can connect to LXD.
@@ -167,24 +207,40 @@ impl Lxd {
 }
 
 impl Tls {
-    /// Reads the files, if any were given.
+    /// Returns the credentials, if there are any.
     pub(crate) fn config(&self) -> Result<Option<TlsConfig>, TlsError> {
-        match (&self.tls_cert, &self.tls_key, &self.tls_ca) {
-            (Some(cert), Some(key), Some(ca)) => TlsConfig::from_pem(cert, key, ca).map(Some),
-            _ => Ok(None),
-        }
+        let load = || match (
+            &self.secret_file,
+            &self.tls_cert,
+            &self.tls_key,
+            &self.tls_ca,
+        ) {
+            (Some(file), ..) => TlsConfig::from_secret_file(file).map(Some),
+            (_, Some(cert), Some(key), Some(ca)) => TlsConfig::from_pem(cert, key, ca).map(Some),
+            _ => TlsConfig::from_secret_variable(),
+        };
+        let tls = self.loaded.get_or_init(load).clone()?;
+        Ok(tls.map(|it| it.allow_plain(self.insecure)))
     }
 
-    /// Returns the environment variables that name the same files.
+    /// Returns the environment variables that give another process the same options. It inherits `DQ_SECRET`.
     #[cfg(target_os = "linux")]
-    pub(crate) fn variables(&self) -> impl Iterator<Item = (&str, &PathBuf)> {
-        let paths = [&self.tls_cert, &self.tls_key, &self.tls_ca];
-        ["DQ_TLS_CERT", "DQ_TLS_KEY", "DQ_TLS_CA"]
-            .into_iter()
-            .zip(paths.into_iter().flatten())
+    pub(crate) fn variables(&self) -> std::io::Result<Vec<(&'static str, std::ffi::OsString)>> {
+        let mut variables = Vec::from_iter(self.insecure.then(|| ("DQ_INSECURE", "true".into())));
+        for (name, path) in [
+            ("DQ_SECRET_FILE", &self.secret_file),
+            ("DQ_TLS_CERT", &self.tls_cert),
+            ("DQ_TLS_KEY", &self.tls_key),
+            ("DQ_TLS_CA", &self.tls_ca),
+        ] {
+            if let Some(path) = path {
+                variables.push((name, std::path::absolute(path)?.into()));
+            }
+        }
+        Ok(variables)
     }
 
-    /// Returns client settings with these certificates.
+    /// Returns client settings with these credentials.
     pub(crate) fn client(&self) -> Result<Config, TlsError> {
         Ok(match self.config()? {
             Some(tls) => for_command().tls(tls).lxd(self.is_lxd),

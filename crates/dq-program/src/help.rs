@@ -3,15 +3,13 @@
 use clap::{Arg, Command};
 
 /// The options of `run` that a first cluster needs.
-const MAIN_OPTIONS_OF_RUN: [&str; 10] = [
+const MAIN_OPTIONS_OF_RUN: [&str; 8] = [
     "address",
     "dir",
     "config",
     "peers",
     "join",
-    "tls-cert",
-    "tls-key",
-    "tls-ca",
+    "secret-file",
     "http",
     "backup-to",
 ];

@@ -30,7 +30,7 @@ use dq_backup::internals::{files, sqlite_file};
 
 use crate::backup::restore;
 use crate::cmd::run::{self, Run, config_file, logs};
-use crate::cmd::{cert, check, hash_password, health, manual, member, recover, statements};
+use crate::cmd::{cert, check, hash_password, health, manual, member, recover, secret, statements};
 use crate::common::{Result, lock};
 
 /// The binary's name.
@@ -48,9 +48,9 @@ struct Cli {
 enum Command {
     /// Run a node.
     ///
-    /// SIGTERM and SIGINT stop it, and SIGHUP reloads its certificates and passwords. Every option can also be set in the environment
+    /// SIGTERM and SIGINT stop it, and SIGHUP reloads its secret, certificates and passwords. Every option can also be set in the environment
     /// (--busy-timeout-ms as DQ_BUSY_TIMEOUT_MS) or in a file (--config). The exit status is 0 after a clean stop, 1
-    /// after a failure, and 2 if an option is invalid.
+    /// after a failure, and 2 if an option is invalid or missing.
     ///
     /// Durations and sizes take a unit, as in 500ms, 30s, 64M or 4G. A bare number is in the unit that ends the option's
     /// name.
@@ -122,6 +122,11 @@ enum Command {
     Export(backup::Export),
     /// Load one SQLite file or SQL dump into a new database, in one transaction.
     Import(restore::Import),
+    /// Create the secret that the nodes and clients of a cluster share.
+    ///
+    /// A file that already holds a secret is left alone. The exit status is 0 if the file holds one afterwards, 1 if not, and 2 if
+    /// an option is invalid.
+    Secret(secret::NewSecret),
     /// Create a CA, or a certificate for a node or client.
     ///
     /// Existing files are never overwritten. The exit status is 0 if the files were written, 1 if not, and 2 if an
@@ -180,6 +185,7 @@ fn main() -> ExitCode {
         Command::ListBackups(list) => list.run(),
         Command::Export(export) => export.run(),
         Command::Import(import) => import.run(),
+        Command::Secret(secret) => secret.run(),
         Command::Cert(cert) => cert.run(),
         Command::HashPassword(hash) => hash.run(),
         Command::Manual(manual) => manual.run(command_line()),
@@ -195,7 +201,11 @@ fn main() -> ExitCode {
                 // A failure to print cannot be reported.
                 let _ = writeln!(std::io::stderr(), "error: {error}");
             }
-            ExitCode::FAILURE
+            ExitCode::from(if error.is::<connect::Unprotected>() {
+                2
+            } else {
+                1
+            })
         }
     }
 }

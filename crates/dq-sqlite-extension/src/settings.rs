@@ -89,15 +89,7 @@ pub(crate) fn rights() -> Option<Rights> {
 }
 
 fn tls() -> Result<Option<TlsConfig>, Error> {
-    match ["DQ_TLS_CERT", "DQ_TLS_KEY", "DQ_TLS_CA"].map(variable) {
-        [None, None, None] => Ok(None),
-        [Some(cert), Some(key), Some(ca)] => TlsConfig::from_pem(cert, key, ca)
-            .map(Some)
-            .map_err(|error| invalid(format!("DQ_TLS_* is invalid: {error}"))),
-        _ => Err(invalid(
-            "set all of DQ_TLS_CERT, DQ_TLS_KEY and DQ_TLS_CA, or none",
-        )),
-    }
+    TlsConfig::from_env().map_err(|error| invalid(error.to_string()))
 }
 
 pub(crate) fn is_immediate() -> bool {

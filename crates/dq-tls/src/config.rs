@@ -1,6 +1,7 @@
-//! Loading and hot reloading of certificates, keys and CAs from PEM files.
+//! Builds the TLS configuration from certificates or a secret, and reloads it when their files change.
 
 use std::fmt;
+use std::net::IpAddr;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -9,8 +10,7 @@ use std::time::{Duration, Instant, SystemTime};
 use dq_wire::rights::Rights;
 use rustls::client::Resumption;
 use rustls::crypto::CryptoProvider;
-use rustls::pki_types::pem::{self, PemObject};
-use rustls::pki_types::{CertificateDer, DnsName, PrivateKeyDer, ServerName, UnixTime};
+use rustls::pki_types::{CertificateDer, DnsName, ServerName, UnixTime};
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{ClientHello, NoServerSessionStorage};
 use rustls::{ClientConfig, CommonState, RootCertStore, ServerConfig};
@@ -18,25 +18,31 @@ use rustls::{ClientConfig, CommonState, RootCertStore, ServerConfig};
 use crate::WorkingDirectory;
 use crate::expiry::{Expiry, ExpiryTracker};
 use crate::explain::{SUPPORTED_KEYS, explain};
+use crate::files::Credentials;
 use crate::groups::Servers;
 use crate::peer::{self, Peer};
-use crate::revocation::{CertificateId, Revocations};
-use crate::verify::{OptionalCertificate, Verifier};
-
-/// The parser's own errors quote the file, which may contain a private key.
-const NOT_PEM: &str =
-    "is not valid PEM: check that it is complete, and that it still has its line breaks";
+use crate::revocation::Revocations;
+use crate::secret::{Content, Secret};
+use crate::trust::Trust;
+use crate::verify::{MemberHosts, OptionalCertificate, Verifier};
 
 /// Minimum interval between checks for changed files.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A certificate, its private key and the trusted CAs.
+/// The credentials of a node or client: the cluster's secret, or a certificate with its private key and the trusted CAs.
 ///
 /// The files are checked when a connection starts, at most once a second. Changed files are reloaded and apply to new
 /// connections. If they are invalid, for example because only one of them has been replaced so far, the old ones stay
 /// in use and the reason is logged. A new revocation list takes effect even then.
 #[derive(Clone)]
-pub struct TlsConfig(Arc<Shared>);
+pub struct TlsConfig(Arc<Shared>, Plain);
+
+/// Whether connections without TLS are allowed too.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Plain {
+    Refused,
+    Allowed,
+}
 
 struct Shared {
     files: Files,
@@ -56,6 +62,8 @@ struct State {
 
 #[derive(Clone)]
 struct Files {
+    source: Source,
+    /// With a secret, all three are its file, or the name by which messages refer to it.
     certificate: PathBuf,
     key: PathBuf,
     authorities: PathBuf,
@@ -64,21 +72,23 @@ struct Files {
     revocation_list: Option<PathBuf>,
     /// Client certificates that state no rights are rejected.
     requires_rights: bool,
+    /// Further names for the certificate that is issued from a secret.
+    hosts: Vec<String>,
+    member_hosts: MemberHosts,
     /// The working directory that relative paths refer to.
     base: WorkingDirectory,
+}
+
+#[derive(Clone)]
+enum Source {
+    Pem,
+    SecretFile,
+    Secret(Secret),
 }
 
 /// The inode and ctime of each file, or `None` if it is missing. Size and mtime are not enough, because packages and
 /// container images can give a new file the same ones as the old.
 type Fingerprint = [Option<(u64, i64, i64)>; 4];
-
-/// The content of the files other than the revocation list.
-#[derive(Clone)]
-struct Credentials {
-    chain: Vec<CertificateDer<'static>>,
-    key: Arc<PrivateKeyDer<'static>>,
-    trusted: Vec<CertificateDer<'static>>,
-}
 
 /// The parsed files.
 struct Loaded {
@@ -87,6 +97,7 @@ struct Loaded {
     server_with_optional_certificate: Servers,
     client: Arc<ClientConfig>,
     verifier: Arc<Verifier>,
+    trust: Arc<Trust>,
     /// When the certificate expires, and the CAs too if they are in a separate file.
     expiries: Vec<Expiry>,
     /// Why our own CAs reject this certificate as a node certificate, if they do.
@@ -110,15 +121,79 @@ impl TlsConfig {
         key: impl Into<PathBuf>,
         authorities: impl Into<PathBuf>,
     ) -> Result<TlsConfig, TlsError> {
+        let paths = [certificate.into(), key.into(), authorities.into()];
+        TlsConfig::load(Files::new(Source::Pem, paths))
+    }
+
+    /// Uses the secret that all nodes of a cluster share, as `dq-server secret` writes it. Its holder has all rights.
+    /// During a rotation, pass the new secret, a line break and the old one.
+    ///
+    /// # Errors
+    /// The value is not 64 random hexadecimal digits.
+    pub fn from_secret(secret: &str) -> Result<TlsConfig, TlsError> {
+        TlsConfig::from_named_secret(secret, "the secret")
+    }
+
+    pub(crate) fn from_named_secret(secret: &str, name: &str) -> Result<TlsConfig, TlsError> {
+        let source = Source::Secret(Secret::parse(secret, name.as_ref())?);
+        TlsConfig::load(Files::new(source, [name; 3].map(PathBuf::from)))
+    }
+
+    /// Like [`TlsConfig::from_secret`], from a file that is reloaded when it changes. It may also be the file that
+    /// `dq-server cert client` has issued to a client with limited rights.
+    ///
+    /// # Errors
+    /// The file cannot be read, holds neither of these, or is open to all users.
+    pub fn from_secret_file(file: impl Into<PathBuf>) -> Result<TlsConfig, TlsError> {
+        let file = file.into();
+        TlsConfig::load(Files::new(
+            Source::SecretFile,
+            [(); 3].map(|()| file.clone()),
+        ))
+    }
+
+    /// Returns whether the credentials come from a secret.
+    #[cfg_attr(true, doc(hidden))]
+    pub fn is_from_secret(&self) -> bool {
+        !matches!(self.0.files.source, Source::Pem)
+    }
+
+    /// Adds host names and IP addresses to the certificate that is issued from a secret, for clients that check them.
+    ///
+    /// # Errors
+    /// One is invalid, or the file has changed and cannot be used.
+    #[cfg_attr(true, doc(hidden))]
+    pub fn for_hosts(&self, hosts: Vec<String>) -> Result<TlsConfig, TlsError> {
         TlsConfig::load(Files {
-            certificate: certificate.into(),
-            key: key.into(),
-            authorities: authorities.into(),
-            node_name: None,
-            revocation_list: None,
-            requires_rights: false,
-            base: WorkingDirectory::current(),
+            hosts,
+            ..self.0.files.clone()
         })
+    }
+
+    /// Admits certificates that state no rights if they are for the host of one of these addresses.
+    #[cfg_attr(true, doc(hidden))]
+    pub fn admit_members<'a>(&self, addresses: impl IntoIterator<Item = &'a str>) {
+        let hosts = addresses.into_iter().map(crate::session::host).map(|host| {
+            (host.parse::<IpAddr>()).map_or_else(
+                |_| host.trim_end_matches('.').to_ascii_lowercase(),
+                |it| it.to_string(),
+            )
+        });
+        let known = self.0.files.member_hosts.lock();
+        known.unwrap_or_else(PoisonError::into_inner).extend(hosts);
+    }
+
+    /// Allows connections without TLS too, while a cluster turns it on. Methods that reload the files undo this.
+    #[cfg_attr(true, doc(hidden))]
+    #[must_use]
+    pub fn allow_plain(self, is_allowed: bool) -> TlsConfig {
+        TlsConfig(self.0, if is_allowed { Plain::Allowed } else { self.1 })
+    }
+
+    /// Returns whether [`TlsConfig::allow_plain`] is in effect.
+    #[cfg_attr(true, doc(hidden))]
+    pub fn allows_plain(&self) -> bool {
+        self.1 == Plain::Allowed
     }
 
     /// Requires node certificates to contain this DNS name, as checked for each peer and by
@@ -147,7 +222,7 @@ impl TlsConfig {
         })
     }
 
-    /// Rejects client certificates that state no rights. By default they have all rights.
+    /// Rejects client certificates that state no rights. By default they have all rights if they name this cluster.
     ///
     /// Node certificates state none either. They are recognised by the [node name](TlsConfig::node_name), if one is
     /// set. Otherwise they must name a host, and list `serverAuth` as a usage if our own certificate does.
@@ -180,10 +255,8 @@ impl TlsConfig {
             refused: None,
             checked_at: Instant::now(),
         };
-        Ok(TlsConfig(Arc::new(Shared {
-            files,
-            state: Mutex::new(state),
-        })))
+        let state = Mutex::new(state);
+        Ok(TlsConfig(Arc::new(Shared { files, state }), Plain::Refused))
     }
 
     /// Checks that other nodes with the same CAs would accept this as a node certificate, which must be valid for both
@@ -266,34 +339,35 @@ impl TlsConfig {
     /// Returns the peer of an established connection, or `None` if it presented no certificate.
     ///
     /// # Errors
-    /// Its certificate has been revoked since the handshake began.
+    /// Its certificate has been revoked, or its CA removed, since the handshake began.
     pub fn peer(&self, connection: &CommonState) -> Result<Option<Peer>, TlsError> {
         let Some(chain @ [own, ..]) = connection.peer_certificates() else {
             return Ok(None);
         };
         let (verifier, name) = (self.verifier(), peer::name(own));
-        if verifier.revocations.includes_chain(chain) {
+        let since = UnixTime::now();
+        if self.trust().withdraws_chain(chain, since) {
             let why = format!("the certificate of {name:?} has been revoked");
             return Err(TlsError(why));
         }
         Ok(Some(Peer {
             name: name.into(),
             rights: Arc::new(peer::stated_rights(own)?.unwrap_or_else(Rights::all)),
-            is_node: verifier.check_node(chain, UnixTime::now()).is_ok(),
-            chain: CertificateId::of_chain(chain).into(),
+            is_node: verifier.check_node(chain, since).is_ok(),
+            chain: chain.into(),
+            since,
         }))
     }
 
-    /// Returns whether a peer's certificate is in the current revocation list.
+    /// Returns whether a peer's certificate has been revoked, or its CA or secret has been removed.
     pub fn is_revoked(&self, peer: &Peer) -> bool {
-        self.verifier().revocations.includes_any(&peer.chain)
+        self.trust().withdraws_chain(&peer.chain, peer.since)
     }
 
-    /// Returns the current revocation list, or `None` if there is no such file. Each reload creates a new one.
+    /// Returns whom the current files admit. Each reload creates a new value.
     #[cfg_attr(true, doc(hidden))]
-    pub fn revocations(&self) -> Option<Arc<Revocations>> {
-        self.0.files.revocation_list.as_ref()?;
-        Some(Arc::clone(&self.verifier().revocations))
+    pub fn trust(&self) -> Arc<Trust> {
+        Arc::clone(&self.loaded().trust)
     }
 
     /// Returns the configuration for opening connections.
@@ -376,9 +450,7 @@ impl State {
 
     /// Applies the revocation list to the old certificates, so that a failed renewal does not delay a revocation.
     fn read_revocations(&mut self, files: &Files) {
-        let (Some(path), previous) = (&files.revocation_list, &*self.loaded) else {
-            return;
-        };
+        let (path, previous) = (files.list_path(), &*self.loaded);
         match files.build(previous.credentials.clone(), Some(previous)) {
             Ok(new) if new.verifier.revocations == previous.verifier.revocations => {}
             Ok(mut new) => {
@@ -396,15 +468,33 @@ impl State {
             let file = files.certificate.display();
             log::error!("{file}: the certificate has been revoked: replace the file");
         }
-        if let Some(path) = &files.revocation_list {
-            let previous = &self.loaded.verifier.revocations;
-            previous.warn_of_dropped(&new.verifier.revocations, path);
-        }
+        let previous = &self.loaded.verifier.revocations;
+        previous.warn_of_dropped(&new.verifier.revocations, files.list_path());
         self.loaded = Arc::new(new);
     }
 }
 
 impl Files {
+    fn new(source: Source, [certificate, key, authorities]: [PathBuf; 3]) -> Files {
+        Files {
+            source,
+            certificate,
+            key,
+            authorities,
+            node_name: None,
+            revocation_list: None,
+            requires_rights: false,
+            hosts: Vec::new(),
+            member_hosts: MemberHosts::default(),
+            base: WorkingDirectory::current(),
+        }
+    }
+
+    /// Returns the file that messages about revocations name.
+    fn list_path(&self) -> &Path {
+        self.revocation_list.as_ref().unwrap_or(&self.authorities)
+    }
+
     fn fingerprint(&self) -> Fingerprint {
         let [certificate, key, authorities] =
             [&self.certificate, &self.key, &self.authorities].map(Some);
@@ -422,7 +512,7 @@ impl Files {
         ))
     }
 
-    /// Reads the revocation list. At a reload, a broken one is replaced by the previous one, so that it does not keep a
+    /// Reads the revocation lists. At a reload, a broken one is replaced by the previous one, so that it does not keep a
     /// removed CA trusted. CAs that were added meanwhile are taken out of `trusted`, since their revocations are unknown.
     fn revocations(
         &self,
@@ -430,15 +520,19 @@ impl Files {
         chain: &[CertificateDer<'static>],
         previous: Option<&Loaded>,
     ) -> Result<Revocations, TlsError> {
-        let Some(path) = &self.revocation_list else {
-            return Ok(Revocations::default());
-        };
         // A list may also come from the intermediate CA that issued our own certificate.
-        Revocations::load(
-            &self.base.locate(path),
-            &[&trusted[..], &chain[1..]].concat(),
-        )
-        .or_else(|error| {
+        let issuers = [&trusted[..], &chain[1..]].concat();
+        let mut found = match self.source {
+            Source::Pem => {
+                Revocations::beside_authorities(&self.base.locate(&self.authorities), &issuers)
+            }
+            _ => Ok(Revocations::default()),
+        };
+        if let Some(path) = &self.revocation_list {
+            found = found
+                .and_then(|it| Ok(it.union(Revocations::load(&self.base.locate(path), &issuers)?)));
+        }
+        found.or_else(|error| {
             let previous = &previous.ok_or_else(|| error.clone())?.verifier;
             log::warn!(
                 "the previous revocation list stays in use, and a restart would fail: {error}"
@@ -453,11 +547,17 @@ impl Files {
     }
 
     fn load(&self, previous: Option<&Loaded>) -> Result<Loaded, TlsError> {
-        let credentials = Credentials {
-            chain: certificates(&self.base.locate(&self.certificate))?,
-            key: Arc::new(private_key(&self.base.locate(&self.key))?),
-            trusted: certificates(&self.base.locate(&self.authorities))?,
-        };
+        let paths =
+            [&self.certificate, &self.key, &self.authorities].map(|it| self.base.locate(it));
+        let read_pem = || Credentials::read(paths.each_ref().map(PathBuf::as_path));
+        let credentials = match &self.source {
+            Source::Pem => read_pem(),
+            Source::Secret(secret) => secret.credentials(&self.hosts),
+            Source::SecretFile => match Content::read(&paths[0])? {
+                Content::Secret(secret) => secret.credentials(&self.hosts),
+                Content::Issued => read_pem(),
+            },
+        }?;
         self.build(credentials, previous)
     }
 
@@ -509,6 +609,7 @@ impl Files {
         peer::stated_rights(&chain[0]).map_err(|error| at(&self.certificate, &error))?;
         verifier.revocations = Arc::new(revocations);
         verifier.requires_rights = self.requires_rights;
+        verifier.member_hosts = Arc::clone(&self.member_hosts);
         let verifier = Arc::new(verifier);
         let mut rejection = verifier
             .check_own(&chain, UnixTime::now())
@@ -551,6 +652,10 @@ impl Files {
             server,
             server_with_optional_certificate,
             client: Arc::new(client),
+            trust: Arc::new(Trust::new(
+                Arc::clone(&verifier),
+                previous.map(|it| &*it.trust),
+            )),
             verifier,
             rejection,
             is_revoked,
@@ -560,57 +665,6 @@ impl Files {
 
 pub(crate) fn at(path: &Path, what: &dyn fmt::Display) -> TlsError {
     TlsError(format!("{}: {what}", path.display()))
-}
-
-pub(crate) fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
-    std::fs::read(path).map_err(|error| at(path, &error))
-}
-
-pub(crate) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    // `cat` leaves a byte order mark in the middle, and joins two lines if a file lacks its last line break.
-    let text = String::from_utf8_lossy(&read(path)?)
-        .replace('\u{feff}', "")
-        .replace("----------BEGIN ", "-----\n-----BEGIN ");
-    let certificates: Vec<_> = CertificateDer::pem_slice_iter(text.as_bytes())
-        .collect::<Result<_, _>>()
-        .map_err(|_| at(path, &NOT_PEM))?;
-    if certificates.is_empty() {
-        Err(at(path, &"holds no certificate (in PEM)"))
-    } else if has_skipped_certificates(&text, certificates.len()) {
-        let why = "only some of its certificates can be read: each must be complete PEM, and start with \
-                   -----BEGIN CERTIFICATE----- at the start of a line";
-        Err(at(path, &why))
-    } else {
-        Ok(certificates)
-    }
-}
-
-/// Returns whether a file has more certificates than the parser found, which skips what it does not recognise.
-fn has_skipped_certificates(text: &str, found: usize) -> bool {
-    let lines = text
-        .split(['\n', '\r'])
-        .filter(|line| !line.starts_with('#'));
-    let markers = lines.flat_map(|line| line.matches(" CERTIFICATE-----"));
-    // DER and UTF-16 contain control characters. Some tools end a text file with one.
-    let is_binary = |c: char| c.is_ascii_control() && !c.is_ascii_whitespace();
-    markers.count() != 2 * found || text.trim_end_matches(char::is_control).contains(is_binary)
-}
-
-fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
-    let bytes = read(path)?;
-    // PKCS #8 says so in its label, and OpenSSL's traditional format in a header.
-    let is_encrypted = || {
-        let text = String::from_utf8_lossy(&bytes);
-        text.contains("BEGIN ENCRYPTED PRIVATE KEY") || text.contains("Proc-Type: 4,ENCRYPTED")
-    };
-    PrivateKeyDer::from_pem_slice(&bytes).map_err(|error| match error {
-        _ if is_encrypted() => {
-            let why = "the key is encrypted: store it without a passphrase";
-            at(path, &why)
-        }
-        pem::Error::NoItemsFound => at(path, &"holds no private key (in PEM)"),
-        _ => at(path, &NOT_PEM),
-    })
 }
 
 impl fmt::Debug for TlsConfig {
@@ -623,6 +677,7 @@ impl fmt::Debug for TlsConfig {
             .field("node_name", &files.node_name)
             .field("revocation_list", &files.revocation_list)
             .field("requires_rights", &files.requires_rights)
+            .field("plain", &self.1)
             .finish()
     }
 }

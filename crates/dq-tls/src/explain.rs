@@ -81,6 +81,7 @@ fn certificate(why: &CertificateError, error: &Error) -> String {
             public_key_algorithm_id: algorithm,
             ..
         } => unsupported_signature(algorithm),
+        CertificateError::ApplicationVerificationFailure => OTHER_SECRET.to_owned(),
         CertificateError::BadEncoding => MALFORMED.to_owned(),
         CertificateError::Other(other) => match other.0.downcast_ref() {
             Some(error) => pki(error),
@@ -105,6 +106,9 @@ fn certificate(why: &CertificateError, error: &Error) -> String {
         _ => error.to_string(),
     }
 }
+
+const OTHER_SECRET: &str =
+    "the other side has a different secret: give all nodes and clients the same one";
 
 pub(crate) const MALFORMED: &str = "the certificate is not well-formed X.509: issue it again";
 
@@ -157,6 +161,7 @@ fn received(alert: AlertDescription, error: &Error) -> String {
         | AlertDescription::DecryptError => {
             format!("the other side does not trust our certificate ({error})")
         }
+        AlertDescription::AccessDenied => OTHER_SECRET.to_owned(),
         AlertDescription::CertificateExpired => {
             format!("the other side says that our certificate has expired ({error})")
         }

@@ -1,6 +1,7 @@
 //! Mutual TLS between the nodes of a cluster and for their clients.
 //!
 //! ```no_run
+//! let from_secret = dq_tls::TlsConfig::from_secret_file("/etc/dq/secret")?;
 //! let tls = dq_tls::TlsConfig::from_pem("node1.crt", "node1.key", "ca.crt")?;
 //! tls.check_node()?; // a node cannot use a client-only certificate
 //! # Ok::<(), dq_tls::TlsError>(())
@@ -12,16 +13,16 @@
 //! new connection is verified against the current files.
 //!
 //! ```text
-//!   TlsConfig ── PEM files (config.rs), reloaded when they change
+//!   TlsConfig ── a secret (secret.rs) or PEM files (files.rs), reloaded when they change (config.rs)
 //!      ├── server()   for the accepting side
 //!      ├── client()   for the connecting side
 //!      └── connect()  handshake on a blocking socket: Session (session.rs)
 //!   certificate verification: verify.rs     error messages: explain.rs     expiry warnings: expiry.rs
-//!   key exchange: groups.rs
+//!   key exchange: groups.rs                 open connections after a reload: trust.rs
 //! ```
 //!
-//! A client certificate may state its holder's rights ([`Peer`]), and a [revocation list](TlsConfig::revocation_list)
-//! withdraws certificates.
+//! A client certificate may state its holder's rights ([`Peer`]), and a revocation list withdraws certificates. That list
+//! is in the CAs' file, or [in one of its own](TlsConfig::revocation_list).
 //!
 //! # Supported certificates
 //!
@@ -34,25 +35,31 @@
 //! # Revocation
 //!
 //! - A missing or broken list is an error at startup. At a reload, the previous list stays in use and the node logs a warning. When
-//!   you remove a CA from `--tls-ca`, remove its list too.
+//!   you remove a CA from `--tls-ca`, remove its list from `--tls-crl` too.
 //! - A revoked intermediate CA is no longer trusted, even if `--tls-ca` contains it, but the CAs below it have to be removed from
 //!   that file. Open connections that never presented it stay open.
 //! - A new list takes effect even if the node's other TLS files have become unusable. It replaces the old list, and the node warns if
-//!   a revocation has vanished. Keep `ca.crl` next to `ca.key`, because `cert revoke` otherwise starts a new list.
+//!   a revocation has vanished.
 
 #![forbid(unsafe_code)]
 
 mod config;
+mod environment;
 mod expiry;
 mod explain;
+mod files;
 mod groups;
 mod peer;
 mod revocation;
+mod secret;
 mod session;
+mod trust;
 mod verify;
 mod working_directory;
 
 pub use config::{TlsConfig, TlsError};
+#[doc(hidden)]
+pub use environment::is_insecure_in_env;
 pub use expiry::Expiry;
 pub use explain::{cause, explain, is_tls};
 pub use peer::Peer;
@@ -61,7 +68,11 @@ pub use rustls::server::Acceptor;
 pub use rustls::{
     AlertDescription, CertificateError, ClientConnection, Connection, Error, ServerConnection,
 };
+#[doc(hidden)]
+pub use secret::Secret;
 pub use session::Session;
+#[doc(hidden)]
+pub use trust::Trust;
 #[doc(hidden)]
 pub use working_directory::WorkingDirectory;
 

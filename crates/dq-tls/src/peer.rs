@@ -1,15 +1,15 @@
 //! The name and the rights that a certificate states.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use dq_wire::rights::Rights;
-use rustls::pki_types::CertificateDer;
+use rustls::pki_types::{CertificateDer, UnixTime};
 use x509_parser::asn1_rs::Tag;
 use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 
 use crate::config::TlsError;
 use crate::explain::MALFORMED;
-use crate::revocation::CertificateId;
 
 /// The tag of a URI among the alternative names.
 const URI: Tag = Tag(6);
@@ -21,7 +21,9 @@ pub struct Peer {
     pub(crate) rights: Arc<Rights>,
     pub(crate) is_node: bool,
     /// Its certificate and the intermediates.
-    pub(crate) chain: Arc<[CertificateId]>,
+    pub(crate) chain: Arc<[CertificateDer<'static>]>,
+    /// When it has connected.
+    pub(crate) since: UnixTime,
 }
 
 impl Peer {
@@ -30,7 +32,7 @@ impl Peer {
         &self.name
     }
 
-    /// Returns its rights. A certificate that states none has all.
+    /// Returns its rights. A certificate that states none has all, but is admitted only if it is meant for this cluster.
     pub fn rights(&self) -> &Arc<Rights> {
         &self.rights
     }
@@ -74,6 +76,23 @@ fn alternative_names(certificate: &[u8]) -> Option<Vec<GeneralName<'_>>> {
 pub(crate) fn names_a_host(certificate: &[u8]) -> bool {
     let mut names = alternative_names(certificate).into_iter().flatten();
     names.any(|name| matches!(name, GeneralName::DNSName(_) | GeneralName::IPAddress(_)))
+}
+
+/// Returns a certificate's DNS names in lower case, and then its IP addresses.
+pub(crate) fn hosts(certificate: &[u8]) -> (Vec<String>, Vec<String>) {
+    let (mut names, mut addresses) = (Vec::new(), Vec::new());
+    for name in alternative_names(certificate).into_iter().flatten() {
+        match name {
+            GeneralName::DNSName(name) => names.push(name.to_ascii_lowercase()),
+            GeneralName::IPAddress(bytes) => {
+                let v4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
+                let address = v4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from));
+                addresses.extend(address.ok().map(|it| it.to_string()));
+            }
+            _ => {}
+        }
+    }
+    (names, addresses)
 }
 
 /// Returns whether a certificate lists its usages. One that does not is valid for all of them.

@@ -7,13 +7,13 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use rustls::CommonState;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer};
 use x509_parser::asn1_rs::{BitString, FromDer, Sequence};
 use x509_parser::revocation_list::CertificateRevocationList;
 
-use crate::config::{TlsError, at, certificates, read};
+use crate::config::{TlsError, at};
+use crate::files::{certificates, read};
 
 /// The first byte of a list in DER.
 const SEQUENCE: u8 = 0x30;
@@ -53,11 +53,49 @@ impl Revocations {
         Revocations::load(lists, &certificates(authorities)?)
     }
 
+    /// Reads the lists that the CAs' own file holds, if any.
+    ///
+    /// # Errors
+    /// The file cannot be read, or a list is malformed.
+    pub fn from_authorities(authorities: &Path) -> Result<Revocations, TlsError> {
+        Revocations::beside_authorities(authorities, &certificates(authorities)?)
+    }
+
+    /// Returns the certificates that are in either.
+    #[must_use]
+    pub fn union(mut self, other: Revocations) -> Revocations {
+        self.0.extend(other.0);
+        self
+    }
+
+    /// A bundle of CAs may come with the lists of others, which are no reason to refuse it.
+    pub(crate) fn beside_authorities(
+        path: &Path,
+        authorities: &[CertificateDer<'_>],
+    ) -> Result<Revocations, TlsError> {
+        let text = crate::files::pem_text(path)?;
+        if !text.contains("X509 CRL-----") {
+            return Ok(Revocations::default());
+        }
+        Revocations::parse(text.into(), path, authorities, |error| {
+            log::warn!("{error}, so it is ignored");
+            Ok(())
+        })
+    }
+
     pub(crate) fn load(
         path: &Path,
         authorities: &[CertificateDer<'_>],
     ) -> Result<Revocations, TlsError> {
-        let bytes = read(path)?;
+        Revocations::parse(read(path)?, path, authorities, Err)
+    }
+
+    fn parse(
+        bytes: Vec<u8>,
+        path: &Path,
+        authorities: &[CertificateDer<'_>],
+        on_foreign: impl Fn(TlsError) -> Result<(), TlsError>,
+    ) -> Result<Revocations, TlsError> {
         let mut lists = Vec::new();
         for list in CertificateRevocationListDer::pem_slice_iter(&bytes) {
             let number = lists.len() + 1;
@@ -84,7 +122,8 @@ impl Revocations {
             let error = |what| at(path, &format!("list {number} {what}"));
             let list = List::parse(list).ok_or_else(|| error("is not a well-formed X.509 CRL"))?;
             if !authorities.iter().any(|ca| list.is_signed_by(ca)) {
-                return Err(error("is not signed by any of the trusted CAs"));
+                on_foreign(error("is not signed by any of the trusted CAs"))?;
+                continue;
             }
             revoked.extend(list.serials.into_iter().map(|serial| CertificateId {
                 issuer: list.issuer.clone(),
@@ -132,17 +171,8 @@ impl Revocations {
         );
     }
 
-    /// Returns whether the peer of a connection has presented a revoked certificate.
-    pub fn includes_peer(&self, connection: &CommonState) -> bool {
-        self.includes_chain(connection.peer_certificates().unwrap_or_default())
-    }
-
     pub(crate) fn includes_chain(&self, chain: &[CertificateDer<'_>]) -> bool {
-        !self.0.is_empty() && self.includes_any(&CertificateId::of_chain(chain))
-    }
-
-    pub(crate) fn includes_any(&self, ids: &[CertificateId]) -> bool {
-        ids.iter().any(|id| self.0.contains(id))
+        !self.0.is_empty() && (CertificateId::of_chain(chain).iter()).any(|id| self.0.contains(id))
     }
 }
 

@@ -1,5 +1,6 @@
 //! The client side of TLS on a blocking socket.
 
+use std::fmt;
 use std::io::{self, Read, Write};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -52,6 +53,7 @@ impl TlsConfig {
         };
         let mut connection =
             ClientConnection::new(self.client(), name).map_err(|error| io_error(&error))?;
+        let mut has_response = false;
         while connection.is_handshaking() || connection.wants_write() {
             let left = deadline.saturating_duration_since(Instant::now());
             if left.is_zero() {
@@ -60,23 +62,63 @@ impl TlsConfig {
             limit(left)?;
             if connection.wants_write() {
                 flush_tls(&mut connection, &mut stream)?;
-            } else {
-                let count = connection.read_tls(&mut stream)?;
-                process_packets(&mut connection, &mut stream)?;
-                if count == 0 {
-                    return Err(io::Error::new(
-                        io::ErrorKind::UnexpectedEof,
-                        "connection closed during the TLS handshake; does the other side use TLS?",
-                    ));
-                }
+                continue;
             }
+            let count = match connection.read_tls(&mut stream) {
+                Err(error) if error.kind() == io::ErrorKind::ConnectionReset => 0,
+                read => read?,
+            };
+            process_packets(&mut connection, &mut stream)?;
+            if count == 0 {
+                return Err(io::Error::new(
+                    io::ErrorKind::UnexpectedEof,
+                    Closed { has_response },
+                ));
+            }
+            has_response = true;
         }
         Ok(Session(Mutex::new(Inner {
             connection,
             ciphertext: Vec::new(),
         })))
     }
+
+    /// Calls `open` with these credentials. If plain connections are allowed, and the other side turns out to have no TLS, calls it
+    /// again without. A peer that has sent anything, such as a certificate that is not accepted, never gets that second attempt.
+    ///
+    /// # Errors
+    /// Those of `open`.
+    #[cfg_attr(true, doc(hidden))]
+    pub fn dial<T>(
+        tls: Option<&TlsConfig>,
+        open: impl Fn(Option<&TlsConfig>) -> io::Result<T>,
+    ) -> io::Result<T> {
+        let has_no_tls = |error: &io::Error| {
+            let closed = error.get_ref().and_then(|it| it.downcast_ref::<Closed>());
+            closed.is_some_and(|it| !it.has_response)
+        };
+        match open(tls) {
+            Err(error) if tls.is_some_and(TlsConfig::allows_plain) && has_no_tls(&error) => {
+                open(None)
+            }
+            opened => opened,
+        }
+    }
 }
+
+/// The other side has closed the connection during the handshake. A node without TLS does so before it sends anything.
+#[derive(Debug)]
+struct Closed {
+    has_response: bool,
+}
+
+impl fmt::Display for Closed {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("connection closed during the TLS handshake; does the other side use TLS?")
+    }
+}
+
+impl std::error::Error for Closed {}
 
 /// Sends the pending ciphertext.
 fn flush_tls(connection: &mut ClientConnection, stream: &mut dyn Write) -> io::Result<()> {
@@ -203,7 +245,7 @@ impl Session {
 }
 
 /// Returns the host of `HOST:PORT`, `[IPV6]:PORT` or an address without a port.
-fn host(address: &str) -> &str {
+pub(crate) fn host(address: &str) -> &str {
     if let Some((host, _)) = address
         .strip_prefix('[')
         .and_then(|rest| rest.split_once(']'))

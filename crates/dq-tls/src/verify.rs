@@ -11,7 +11,11 @@
 //! to `clientAuth` is not a node certificate. If a CA sets no usages, a DNS name that only nodes have can be required
 //! as well. A CA's own certificate is not restricted, since it can sign others anyway. A certificate that
 //! states rights is never a node certificate, whatever its usages.
+//!
+//! A certificate that states no rights has all of them. A company's CA also signs for unrelated servers, so such a certificate
+//! has to show that it is meant for this cluster: by the name that all of its certificates share, or by a member's host.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -31,10 +35,14 @@ use rustls::{
 
 use crate::config::TlsError;
 use crate::revocation::Revocations;
+use crate::secret::is_from_secret;
 use crate::{explain, peer};
 
 /// The minimum interval between log messages about revoked certificates.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The hosts of all members that a node has known. They outlast a reload.
+pub(crate) type MemberHosts = Arc<Mutex<BTreeSet<String>>>;
 
 /// Verifies client and server certificates.
 #[derive(Debug)]
@@ -45,6 +53,8 @@ pub(crate) struct Verifier {
     /// The CA certificates, any of which a peer may present as its own.
     pub(crate) trusted: Vec<CertificateDer<'static>>,
     own_name: Option<ServerName<'static>>,
+    own: CertificateDer<'static>,
+    pub(crate) member_hosts: MemberHosts,
     /// Our own certificate has an extended key usage, so those of the other nodes are expected to have one.
     states_usage: bool,
     /// The DNS name that node certificates must contain.
@@ -112,6 +122,8 @@ impl Verifier {
             roots,
             trusted,
             own_name,
+            own: chain[0].clone(),
+            member_hosts: MemberHosts::default(),
             states_usage,
             node_name,
             provider: Arc::clone(provider),
@@ -173,6 +185,27 @@ impl Verifier {
         self.node_name.is_some() || peer::names_a_host(cert) && (has_usage || !self.states_usage)
     }
 
+    /// Returns whether a certificate names this cluster or a member. A wildcard counts only if our own certificate has it too.
+    fn is_meant_for_cluster(&self, cert: &CertificateDer<'_>) -> bool {
+        if self.own == *cert || self.trusted.iter().any(|ca| ca == cert) {
+            return true;
+        }
+        let ((own, _), (names, addresses)) = (peer::hosts(&self.own), peer::hosts(cert));
+        let node_name = self.node_name.as_ref().map(ServerName::to_str);
+        let members = self
+            .member_hosts
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        names.iter().chain(&addresses).any(|name| {
+            own.first() == Some(name)
+                || name.starts_with('*') && own.contains(name)
+                || node_name
+                    .as_ref()
+                    .is_some_and(|it| it.eq_ignore_ascii_case(name))
+                || members.contains(name)
+        })
+    }
+
     /// Checks that a trusted CA has issued this certificate for a client.
     pub(crate) fn check_client_chain(
         &self,
@@ -217,6 +250,12 @@ impl Verifier {
         };
         if is_authority && self.trusted.iter().any(|trusted| trusted == cert) {
             Ok(())
+        } else if error == CertificateError::UnknownIssuer.into()
+            && is_from_secret(cert)
+            && self.trusted.iter().any(|ca| is_from_secret(ca))
+        {
+            // This error has an alert of its own, so that the other side can name the cause too.
+            Err(CertificateError::ApplicationVerificationFailure.into())
         } else {
             Err(error)
         }
@@ -339,6 +378,14 @@ impl ClientCertVerifier for Verifier {
                        for a node, with the node's names and extendedKeyUsage=serverAuth,clientAuth";
             return Err(rejected(cert, &why));
         }
+        if rights.is_none() && !self.is_meant_for_cluster(cert) {
+            let shared = peer::hosts(&self.own).0.into_iter().next();
+            let name = shared.map_or("a member's host".to_owned(), |it| format!("the name {it}"));
+            let why = format!(
+                "it states no rights and is not for this cluster: issue it again with dq: URIs or, for all rights, with {name}"
+            );
+            return Err(rejected(cert, &why));
+        }
         Ok(ClientCertVerified::assertion())
     }
 
@@ -424,7 +471,7 @@ mod tests {
             (&[ServerAuth, ClientAuth], true),
             (&[ClientAuth], false),
         ] {
-            let certificate = authority.issue("b.example", usages);
+            let certificate = authority.issue("a.example", usages);
             let client = verifier.verify_client_cert(&certificate, &[], UnixTime::now());
             assert!(client.is_ok(), "{client:?}");
             let node = verifier.check_node(&[certificate], UnixTime::now());
@@ -438,6 +485,26 @@ mod tests {
     }
 
     #[test]
+    fn certificate_without_rights_must_name_the_cluster_or_a_member() {
+        let authority = Authority::new();
+        let verifier = authority.verifier(&authority.issue("db.example", &[]), None);
+        let members = ["db2.example", "fd00::2"].map(str::to_owned);
+        verifier.member_hosts.lock().unwrap().extend(members);
+        for (name, is_admitted) in [
+            ("DB.example", true),
+            ("db2.example", true),
+            ("fd00:0::2", true),
+            ("fd00::3", false),
+            ("www.example", false),
+            ("*.example", false),
+        ] {
+            let certificate = authority.issue(name, &[ServerAuth, ClientAuth]);
+            let verified = verifier.verify_client_cert(&certificate, &[], UnixTime::now());
+            assert_eq!(verified.is_ok(), is_admitted, "{name}");
+        }
+    }
+
+    #[test]
     fn node_check_requires_the_node_name() {
         let authority = Authority::new();
         let own = authority.issue("node.example", &[]);
@@ -445,6 +512,11 @@ mod tests {
         let now = UnixTime::now();
         verifier.check_own(&[own], now).expect("a node's");
         let other = authority.issue("other.example", &[]);
+        verifier
+            .member_hosts
+            .lock()
+            .unwrap()
+            .insert("other.example".to_owned());
         assert!(verifier.verify_client_cert(&other, &[], now).is_ok());
         assert!(verifier.check_node(&[other], now).is_err());
     }

@@ -141,6 +141,9 @@ pub struct HostReport {
     /// Its end.
     #[prost(uint64, optional, tag = "13")]
     pub backup_gap_to: Option<u64>,
+    /// The number of open connections without TLS; only from a node that has credentials and still accepts those.
+    #[prost(uint64, optional, tag = "14")]
+    pub plain_connections: Option<u64>,
 }
 
 /// The backup options of a node. All have their default values if it makes no backups.

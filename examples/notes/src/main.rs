@@ -41,7 +41,7 @@ struct Options {
     #[arg(long, env = "DQ_HTTP")]
     http: SocketAddr,
     /// PEM files with this node's certificate, its private key and the cluster's CA certificate.
-    /// Default: those that DQ_TLS_CERT, DQ_TLS_KEY and DQ_TLS_CA name.
+    /// Default: the node reads DQ_SECRET_FILE, DQ_SECRET or DQ_TLS_* by itself.
     #[arg(long, num_args = 3, value_names = ["CERT", "KEY", "CA"])]
     tls: Option<Vec<PathBuf>>,
 }
@@ -60,8 +60,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
     if let Some(bind) = options.bind.clone() {
         builder = builder.bind(bind);
     }
-    if let Some(tls) = tls(&options)? {
-        builder = builder.tls(tls);
+    if let Some([cert, key, ca]) = options.tls.as_deref() {
+        builder = builder.tls(TlsConfig::from_pem(cert, key, ca)?);
     }
     let node = builder.start_async().await?;
 
@@ -93,16 +93,6 @@ fn catch_signals() -> io::Result<Shutdown> {
         }
     };
     Ok(shutdown.boxed().shared())
-}
-
-fn tls(options: &Options) -> Result<Option<TlsConfig>, Box<dyn Error>> {
-    let variables = ["DQ_TLS_CERT", "DQ_TLS_KEY", "DQ_TLS_CA"].map(std::env::var_os);
-    let from_variables = variables.into_iter().flatten().map(PathBuf::from).collect();
-    match &options.tls.clone().unwrap_or(from_variables)[..] {
-        [] => Ok(None),
-        [cert, key, ca] => Ok(Some(TlsConfig::from_pem(cert, key, ca)?)),
-        _ => Err("set all of DQ_TLS_CERT, DQ_TLS_KEY and DQ_TLS_CA, or none".into()),
-    }
 }
 
 async fn open(node: &Node) -> Result<Database, Box<dyn Error>> {

@@ -47,7 +47,7 @@ struct Arguments {
     #[arg(long, env = "DQ_HTTP")]
     http: SocketAddr,
     /// PEM files with this node's certificate, its private key and the cluster's CA certificate.
-    /// Default: those that DQ_TLS_CERT, DQ_TLS_KEY and DQ_TLS_CA name.
+    /// Default: the node reads DQ_SECRET_FILE, DQ_SECRET or DQ_TLS_* by itself.
     #[arg(long, num_args = 3, value_names = ["CERT", "KEY", "CA"])]
     tls: Option<Vec<PathBuf>>,
     /// The SQLite file that the service has used so far. If it exists, it is loaded and moved aside.
@@ -78,8 +78,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
     if let Some(bind) = arguments.bind.clone() {
         builder = builder.bind(bind);
     }
-    if let Some(tls) = tls(&arguments)? {
-        builder = builder.tls(tls);
+    if let Some([cert, key, ca]) = arguments.tls.as_deref() {
+        builder = builder.tls(TlsConfig::from_pem(cert, key, ca)?);
     }
     let node = builder.peers(&arguments.peers).start_async().await?;
     let backup = start_backup(&node, &arguments)?;
@@ -114,16 +114,6 @@ fn catch_signals() -> io::Result<impl Future<Output = ()>> {
             _ = interrupt.recv() => {}
         }
     })
-}
-
-fn tls(arguments: &Arguments) -> Result<Option<TlsConfig>, Box<dyn Error>> {
-    let variables = ["DQ_TLS_CERT", "DQ_TLS_KEY", "DQ_TLS_CA"].map(std::env::var_os);
-    let from_variables = variables.into_iter().flatten().map(PathBuf::from).collect();
-    match &arguments.tls.clone().unwrap_or(from_variables)[..] {
-        [] => Ok(None),
-        [cert, key, ca] => Ok(Some(TlsConfig::from_pem(cert, key, ca)?)),
-        _ => Err("set all of DQ_TLS_CERT, DQ_TLS_KEY and DQ_TLS_CA, or none".into()),
-    }
 }
 
 fn start_backup(node: &Node, arguments: &Arguments) -> Result<Option<Backup>, dq_backup::Error> {

@@ -123,7 +123,11 @@ impl<'m> Instance<'m> {
         namespace.enter()?;
         let peers = [0, 1, 2].map(|at| format!("{}:9000", address(at)));
         let builder = Node::builder(dir.join(at.to_string())).address(&peers[at]);
-        let node = builder.peers(peers).start().map_err(io::Error::other)?;
+        let node = builder
+            .peers(peers)
+            .insecure(true)
+            .start()
+            .map_err(io::Error::other)?;
         node.wait_ready(4 * TIMEOUT).map_err(io::Error::other)?;
         Ok(Instance {
             namespace,

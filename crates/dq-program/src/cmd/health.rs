@@ -18,10 +18,10 @@ use crate::connect::{Tls, for_command, quick};
 pub(crate) struct Health {
     /// Address of the node or proxy. If the environment or the configuration file gives this node a bind address, that is tried
     /// first, so the host name does not have to resolve. Default: the configured node, or else the only node or proxy that
-    /// is running, as in a container. Without this option, a running node also supplies its bind address and certificates.
+    /// is running, as in a container. Without this option, a running node also supplies its bind address and credentials.
     #[arg(long, value_name = "HOST:PORT")]
     address: String,
-    /// Configuration file of the node, for the addresses and certificates that are not set otherwise. Without
+    /// Configuration file of the node, for the addresses and credentials that are not set otherwise. Without
     /// this option and --address, /etc/dq/dq-server.toml is used.
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
@@ -83,6 +83,12 @@ impl Health {
                 ..
             }) if self.tls.config()?.is_none() => {
                 for_command().tls(TlsConfig::from_pem(cert, key, ca)?)
+            }
+            Some(Running {
+                secret_file: Some(file),
+                ..
+            }) if self.tls.config()?.is_none() => {
+                for_command().tls(TlsConfig::from_secret_file(file)?)
             }
             _ => self.tls.client()?,
         })

@@ -11,6 +11,7 @@ pub(crate) mod member;
 pub(crate) mod recover;
 pub(crate) mod run;
 mod running;
+pub(crate) mod secret;
 pub(crate) mod statements;
 pub(crate) mod status;
 mod units;

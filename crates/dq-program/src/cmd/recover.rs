@@ -193,7 +193,7 @@ impl Recover {
                 return Ok((Vec::new(), vec![why]));
             }
             Err(error) => bail!(
-                "{error}: correct the --tls options or DQ_TLS_* variables, which are used to contact the old members"
+                "{error}: correct the secret, or the --tls options or DQ_TLS_* variables, which are used to contact the old members"
             ),
         };
         let client = Cluster::new(quick(config), MemStore::new([""; 0]));
@@ -221,7 +221,7 @@ impl Recover {
             {
                 Err(format!(
                     "{address} accepts connections, but does not say whether it has a leader ({error}): stop that node, or \
-                 give --tls-cert, --tls-key and --tls-ca if it needs them"
+                 give --secret-file, or --tls-cert, --tls-key and --tls-ca if it needs them"
                 ))
             }
             Err(_) => Ok(None),

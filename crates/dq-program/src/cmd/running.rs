@@ -23,6 +23,7 @@ pub(crate) struct Running {
     pub(crate) is_proxy: bool,
     /// A node's certificate, key and CA.
     pub(crate) tls: Option<[PathBuf; 3]>,
+    pub(crate) secret_file: Option<PathBuf>,
 }
 
 /// Returns the processes that run this same executable in this network namespace.
@@ -56,6 +57,7 @@ fn describe(process: &Path) -> Option<Running> {
             address,
             is_proxy: true,
             tls: None,
+            secret_file: None,
         });
     }
     if command != "run" {
@@ -81,5 +83,6 @@ fn describe(process: &Path) -> Option<Running> {
         bind: setting("bind"),
         is_proxy: false,
         tls: tls(),
+        secret_file: file("secret-file"),
     })
 }

@@ -54,7 +54,7 @@ use self::router::{Router, Scope};
 use self::server::Port;
 pub(crate) use self::server::Server;
 use self::sql::Sql;
-use crate::connect::quick;
+use crate::connect::{Unprotected, quick};
 
 /// Maximum concurrent connections on the metrics port.
 const HEALTH_CONNECTIONS_MAX: usize = 16;
@@ -77,8 +77,8 @@ const LEADER_TIMEOUT_MIN: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    /// Serve HTTP at this HOST:PORT: a dashboard, SQL as JSON with rqlite's API, and metrics. With --tls-cert it uses
-    /// TLS and requires a client certificate, or a password of --http-auth.
+    /// Serve HTTP at this HOST:PORT: a dashboard, SQL as JSON with rqlite's API, and metrics. With a secret or certificate it uses
+    /// TLS and requires a client certificate, or a password of --http-auth. With a secret and passwords, loopback needs no TLS.
     #[arg(long, value_name = "HOST:PORT")]
     http: Option<String>,
     /// File of HTTP users, with their passwords and permissions, in rqlite's JSON format. Reloaded when it changes.
@@ -128,6 +128,8 @@ pub(crate) struct Sockets<'o> {
     options: &'o Options,
     passwords: Option<Passwords>,
     tls: Option<TlsConfig>,
+    /// Whether the HTTP port serves requests without TLS.
+    allows_plain: bool,
     http: Option<(TcpListener, SocketAddr)>,
     metrics: Option<(TcpListener, SocketAddr)>,
     capacity: Capacity,
@@ -147,8 +149,12 @@ impl Options {
     /// Binds the sockets, and reads the password file.
     ///
     /// # Errors
-    /// An address is invalid or in use, the file is invalid, or its passwords would cross a network unencrypted.
-    pub(crate) fn bind(&self, tls: Option<&TlsConfig>) -> Result<Sockets<'_>, String> {
+    /// An address is invalid or in use, the file is invalid, strangers could connect, or passwords would cross a network unencrypted.
+    pub(crate) fn bind(
+        &self,
+        tls: Option<&TlsConfig>,
+        is_insecure: bool,
+    ) -> crate::Result<Sockets<'_>> {
         let open = |option: &str, address: &Option<String>| {
             let Some(address) = address else {
                 return Ok(None);
@@ -164,18 +170,28 @@ impl Options {
         };
         let passwords = self.http_auth.as_deref().map(Passwords::open).transpose()?;
         let http = open("http", &self.http)?;
-        if let Some((_, local)) = &http
-            && passwords.is_some()
-            && !(tls.is_some() || is_loopback(*local) || self.http_auth_without_tls)
-        {
-            bail!(
-                "passwords would reach {local} unencrypted: use --tls-cert, a loopback address, or --http-auth-without-tls"
-            );
+        let remote = (http.as_ref().map(|(_, local)| *local)).filter(|it| !is_loopback(*it));
+        let accepts_passwords = remote.is_none() || self.http_auth_without_tls;
+        let allows_plain = tls.is_none_or(|tls| match passwords {
+            None => tls.allows_plain(),
+            // With a secret, curl and browsers then need no certificate.
+            Some(_) => accepts_passwords && (tls.allows_plain() || tls.is_from_secret()),
+        });
+        match (remote.filter(|_| allows_plain), &passwords) {
+            (Some(local), None) if !is_insecure => {
+                let risk = format!("anyone who reaches {local} could see the cluster's state");
+                return Err(Unprotected::without_secret(&risk).into());
+            }
+            (Some(local), Some(_)) if !accepts_passwords => bail!(
+                "passwords would reach {local} unencrypted: use --secret-file, a loopback address, or --http-auth-without-tls"
+            ),
+            _ => {}
         }
         Ok(Sockets {
             options: self,
             passwords,
             tls: tls.cloned(),
+            allows_plain,
             http,
             metrics: open("metrics", &self.metrics)?,
             capacity: match self.http {
@@ -221,14 +237,29 @@ impl Options {
         };
         match (runs_sql, is_safe) {
             (true, false) => log::warn!(
-                "no TLS on {local}: any process that reaches this port can run SQL; use --tls-cert or a firewall"
+                "no TLS on {local}: any process that reaches this port can run SQL; use --secret-file or a firewall"
             ),
             (false, _) if self.http_sql == SqlAccess::Auto => log::info!(
-                "HTTP runs no SQL: {local} can be reached without a certificate; use --tls-cert, or --http-sql on"
+                "HTTP runs no SQL: {local} can be reached without credentials; use --http-auth, or --http-sql on"
             ),
             _ => {}
         }
         runs_sql
+    }
+
+    /// Returns the hosts that an HTTPS client may ask for, if HTTP is on.
+    pub(crate) fn hosts(&self, node: &str) -> Option<Vec<String>> {
+        self.http.as_ref()?;
+        let names = self
+            .names(node)
+            .into_iter()
+            .chain(["localhost", "127.0.0.1"].map(str::to_owned));
+        let hosts = names.map(|name| name.trim_matches(['[', ']']).to_owned());
+        Some(
+            hosts
+                .filter(|it| !it.is_empty() && it.is_ascii() && !it.starts_with('@'))
+                .collect(),
+        )
     }
 
     /// Returns the names of this machine that requests without TLS may use.
@@ -260,7 +291,7 @@ impl Sockets<'_> {
         } else {
             host_of(given)
         };
-        let scheme = if self.tls.is_some() { "https" } else { "http" };
+        let scheme = if self.allows_plain { "http" } else { "https" };
         Some(format!("{scheme}://{host}:{}", local.port()))
     }
 
@@ -283,6 +314,7 @@ impl Sockets<'_> {
             ports.push(Port {
                 listener,
                 tls: None,
+                allows_plain: true,
                 scope: Scope::Health,
                 connections_max: HEALTH_CONNECTIONS_MAX,
             });
@@ -291,10 +323,10 @@ impl Sockets<'_> {
             Some(tls) => Config::new().tls(tls.clone()),
             None => Config::new(),
         };
-        let (mut sql, mut databases, mut names) = (None, None, None);
+        let (mut sql, mut databases, mut names, mut is_public) = (None, None, None, false);
         if let Some((listener, local)) = self.http {
             log::info!("HTTP at {}", url.unwrap_or_default());
-            if options.runs_sql(local, tls.is_some()) {
+            if options.runs_sql(local, !self.allows_plain) {
                 let search = latency.map_or(LEADER_TIMEOUT, |latency| {
                     (latency * 40).max(LEADER_TIMEOUT_MIN)
                 });
@@ -308,12 +340,14 @@ impl Sockets<'_> {
                 let streams = self.capacity.streams as usize;
                 sql = Some(Sql::new(config, node, streams, foreign_keys));
             }
-            if tls.is_none() {
+            is_public = self.allows_plain && !is_loopback(local) && options.http_auth.is_none();
+            if self.allows_plain {
                 names = Some(options.names(node.address()));
             }
             ports.push(Port {
                 listener,
                 tls,
+                allows_plain: self.allows_plain,
                 scope: Scope::All,
                 connections_max: self.capacity.connections as usize,
             });
@@ -329,7 +363,7 @@ impl Sockets<'_> {
             guard: CsrfGuard { names },
             gate: Arc::new(gate),
             database: options.http_database.clone(),
-            page: Dashboard::new(cluster.clone(), database),
+            page: Dashboard::new(cluster.clone(), database, is_public),
             health: Health::new(
                 node.meter().clone(),
                 cluster,

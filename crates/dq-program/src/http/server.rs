@@ -67,6 +67,8 @@ const LAST_RESPONSES: Duration = Duration::from_secs(2);
 pub(super) struct Port {
     pub(super) listener: std::net::TcpListener,
     pub(super) tls: Option<TlsConfig>,
+    /// Whether requests without TLS are served too.
+    pub(super) allows_plain: bool,
     pub(super) scope: Scope,
     pub(super) connections_max: usize,
 }
@@ -181,7 +183,11 @@ async fn listen(
             client: client.clone(),
             stopping: stopping.clone(),
         };
-        open.spawn(client, scope, connection.serve(stream, port.tls.clone()));
+        open.spawn(
+            client,
+            scope,
+            connection.serve(stream, port.tls.clone(), port.allows_plain),
+        );
         // Let it read its request. Otherwise a burst of connections would look idle, and evict each other.
         yield_now().await;
     }
@@ -200,12 +206,18 @@ struct Connection {
 }
 
 impl Connection {
-    async fn serve(self, stream: TcpStream, tls: Option<TlsConfig>) {
+    async fn serve(self, stream: TcpStream, mut tls: Option<TlsConfig>, allows_plain: bool) {
         let (peer, client) = (self.peer, self.client.clone());
         // A socket without these options is slower, but still correct.
         let _ = stream.set_nodelay(true);
         #[cfg(target_os = "linux")]
         let _ = socket2::SockRef::from(&stream).set_tcp_user_timeout(Some(UNREAD));
+        if tls.is_some() && allows_plain {
+            // A request begins with the name of its method, and a handshake with a control character.
+            let mut first = [0];
+            let _ = timeout(HANDSHAKE, stream.peek(&mut first)).await;
+            tls.take_if(|_| !dq_tls::is_tls(&[first[0], 3]));
+        }
         let served = match tls {
             None => self.serve_stream(stream).await,
             Some(tls) => self.serve_tls(stream, &tls).await,

@@ -58,8 +58,8 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    /// Address to listen on, without TLS. With --tls-cert it must be a loopback address, because whoever connects gets the
-    /// rights of that certificate.
+    /// Address to listen on, without TLS. Whoever connects gets the proxy's rights, so an address other than loopback needs
+    /// --insecure.
     #[arg(long, value_name = "HOST:PORT")]
     listen: String,
     /// Address at which clients reach the proxy, if that is through a published port or a load balancer. Default: the
@@ -83,7 +83,7 @@ impl Options {
     pub(crate) fn run(&self) -> Result<()> {
         let signals = signal_channel()?;
         let tls = self.target.tls.config()?;
-        let listener = self.bind(tls.is_some())?;
+        let listener = self.bind()?;
         let address = listener.local_addr()?;
         let config = tls.iter().cloned().fold(Config::new(), Config::tls);
         let config = within(config, PATIENCE).dial_timeout(REQUEST_TIMEOUT);
@@ -124,18 +124,17 @@ impl Options {
         Ok(())
     }
 
-    fn bind(&self, has_certificate: bool) -> Result<TcpListener> {
+    fn bind(&self) -> Result<TcpListener> {
         let text = &self.listen;
         let wrong =
             |error| format!("--listen {text}: {error}: write HOST:PORT, as in 127.0.0.1:9100");
         let address = listener::resolve(text).map_err(wrong)?;
-        let is_loopback = address.ip().to_canonical().is_loopback();
-        if has_certificate && !is_loopback {
-            bail!(
-                "--listen {text}: whoever connects gets the rights of --tls-cert, so the proxy listens only on a loopback \
-                 address: use 127.0.0.1:{}, on the application's machine",
+        if !address.ip().to_canonical().is_loopback() && !self.target.tls.insecure {
+            return Err(Box::new(crate::connect::Unprotected(format!(
+                "anyone who reaches {text} would get the proxy's rights: run it on the application's machine with --listen \
+                 127.0.0.1:{}, or accept the risk with --insecure",
                 address.port()
-            );
+            ))));
         }
         if let Some(own) = self
             .target
@@ -148,11 +147,6 @@ impl Options {
         let listener = listen(address).map_err(|error| {
             format!("cannot listen on {text}: {error}: give --listen an address of this machine, with a free port")
         })?;
-        if !is_loopback {
-            log::warn!(
-                "no TLS on {address}: any process that reaches this port can read and erase all databases; use a firewall"
-            );
-        }
         Ok(listener)
     }
 

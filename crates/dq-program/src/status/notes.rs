@@ -37,6 +37,7 @@ impl Report {
                 self.unchecked_rights(seen),
                 leftover_deltas(seen),
                 self.second_cluster(seen),
+                host.and_then(plain_connections),
             ];
             for note in of_member.into_iter().flatten() {
                 notes.push(format!("{}: {note}", name(seen)));
@@ -272,6 +273,18 @@ fn low_disk(seen: &MemberState, host: &HostReport) -> Option<String> {
     let (free, all) = (size(free), size(all));
     is_low
         .then(|| format!("its disk has {free} of {all} free: free space there, before writes stop"))
+}
+
+fn plain_connections(host: &HostReport) -> Option<String> {
+    Some(match host.plain_connections? {
+        0 => {
+            "it still accepts connections without TLS, and has none: restart it without --insecure"
+                .to_owned()
+        }
+        count => format!(
+            "it still accepts connections without TLS, and has {count}: give all nodes and clients their credentials"
+        ),
+    })
 }
 
 fn old_certificate(host: &HostReport, now: SystemTime) -> Option<String> {

@@ -179,7 +179,7 @@ fn all_views(cluster: &Cluster<'_>, servers: &[String]) -> Result<Vec<View>> {
             Ok(view) => views.push(view),
             Err(error) => {
                 if error.obstacle() == Some(Obstacle::TlsRequired) {
-                    advice = ": pass --tls-cert, --tls-key and --tls-ca";
+                    advice = crate::connect::PASS_CREDENTIALS;
                 }
                 reasons.push(format!("{address}: {error}"));
             }

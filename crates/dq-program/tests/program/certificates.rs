@@ -40,7 +40,7 @@ fn generated_certificates_work_with_openssl_and_a_cluster() {
         "node node1 127.0.0.1 db1.example",
         "node node2",
         "node node3",
-        "client app1 --days 7",
+        "client app1 --days 7 --admin",
     ] {
         cert(arguments).succeeds();
     }

@@ -368,8 +368,11 @@ fn sql_is_off_by_default_on_public_addresses() {
         let http = free_address()
             .expect("a port")
             .replace("127.0.0.1", "0.0.0.0");
-        let options = Options::quick(1).with(&["--http", &http]).with(arguments);
-        let _server = testutil::start(Kind::Dq, options);
+        let options = Options::quick(1)
+            .with(&["--http", &http, "--insecure"])
+            .with(arguments);
+        let server = testutil::start(Kind::Dq, options);
+        testutil::pool([&server], "payroll").run("CREATE TABLE t (a)");
         assert_eq!(get(&http, "/db/query?q=SELECT+1").status, status);
         assert_eq!(post(&http, "/db/execute", r#"["SELECT 1"]"#).status, status);
         assert_eq!(get(&http, "/status").status, 200);
@@ -377,6 +380,10 @@ fn sql_is_off_by_default_on_public_addresses() {
         let page = get(&http, "/page.json").body;
         let is_hidden = page.contains(r#""statements":null"#);
         assert_eq!(is_hidden, status == 403, "{page}");
+        assert_eq!(page.contains("payroll"), status == 200, "{page}");
+        for path in ["/status", "/metrics", "/nodes"] {
+            assert!(!get(&http, path).body.contains("payroll"), "{path}");
+        }
     }
 }
 

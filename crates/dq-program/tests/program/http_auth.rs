@@ -85,12 +85,12 @@ impl Site {
             "client writer --write sales",
             "client other --write other",
             "client admin --admin",
-            "client unrestricted",
             "client revoked --admin",
             "revoke revoked.crt",
         ] {
             site.cert(arguments);
         }
+        dq_blackbox::tls::Files::issue_without_rights(site.dir.path(), "unrestricted");
         site
     }
 

@@ -415,7 +415,8 @@ fn packaged_and_documented_settings_are_options_of_the_program() {
     let words = containers
         .iter()
         .flat_map(|text| text.split(|c: char| !(c.is_ascii_alphanumeric() || c == '_')));
-    for name in words.filter(|word| word.starts_with("DQ_")) {
+    // It has no option, since other users can read a process's arguments.
+    for name in words.filter(|word| word.starts_with("DQ_") && *word != "DQ_SECRET") {
         assert!(help.contains(&format!("[env: {name}=")), "{name}");
     }
 }
@@ -610,7 +611,8 @@ fn each_symptom_in_the_manual_has_a_way_out() {
     operator.is_content();
 
     let single = Options::default().tls(&issue(6, Flaw::None));
-    operator.servers = vec![start(Kind::Dq, single)];
+    operator.servers = vec![start(Kind::Dq, single.with(&["--insecure"]))];
+    operator.reads("it still accepts connections without TLS");
     let config = Config::new().tls(operator.certificate.config());
     testutil::pool_with(config, &operator.servers, "db").run("CREATE TABLE t (a)");
     directory::restore(&operator.servers[0].data_dir(), &Default::default());

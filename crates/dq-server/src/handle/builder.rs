@@ -47,6 +47,8 @@ pub struct NodeBuilder {
     pub(super) bootstrap: bool,
     pub(super) dialer: Option<Arc<dyn Dial>>,
     pub(super) tls: Option<TlsConfig>,
+    pub(super) insecure: Option<bool>,
+    pub(super) serves_all_users: bool,
     pub(super) extensions: Vec<dq_vfs::Extension>,
     pub(super) search: join::Search,
     pub(super) identity: bool,
@@ -84,6 +86,8 @@ impl NodeBuilder {
             bootstrap: true,
             dialer: None,
             tls: None,
+            insecure: None,
+            serves_all_users: false,
             extensions: Vec::new(),
             search: join::Search::default(),
             identity: true,
@@ -478,13 +482,6 @@ impl NodeBuilder {
     /// Sets how connections to other nodes are opened. The default is plain TCP and abstract unix sockets.
     pub fn dialer(mut self, dialer: impl Dial) -> NodeBuilder {
         self.dialer = Some(Arc::new(dialer));
-        self
-    }
-
-    /// Enables TLS on all TCP connections with clients and other nodes. Enable it on either all nodes of a cluster or
-    /// none. Abstract unix sockets stay unencrypted. TLS runs on top of the streams that [`NodeBuilder::dialer`] opens.
-    pub fn tls(mut self, tls: TlsConfig) -> NodeBuilder {
-        self.tls = Some(tls);
         self
     }
 

@@ -17,6 +17,8 @@ pub enum StartError {
     Snapshot(dq_raft::SnapshotError),
     /// The directory belongs to a node with another id, and no configuration names this id. Nothing was changed.
     Foreign(String),
+    /// The node has no credentials, and would be open to strangers. See [`NodeBuilder::tls`](crate::NodeBuilder::tls).
+    Unprotected(String),
     /// The address cannot be bound.
     Bind {
         /// The address, as given.
@@ -58,6 +60,11 @@ impl fmt::Display for StartError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             StartError::Config(text) | StartError::Foreign(text) => write!(f, "{text}"),
+            StartError::Unprotected(why) => write!(
+                f,
+                "{why}: create a secret with `dq-server secret FILE`, and give it to every instance as DQ_SECRET_FILE \
+                 (NodeBuilder::tls), or accept the risk with DQ_INSECURE=true (NodeBuilder::insecure)"
+            ),
             StartError::Directory(error) => write!(f, "{error}"),
             StartError::Recover(error) => write!(f, "{error}"),
             StartError::Snapshot(error) => write!(f, "{error}"),

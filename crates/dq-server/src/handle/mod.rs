@@ -33,6 +33,7 @@ mod error;
 mod heal;
 pub(crate) mod load;
 pub mod page_memory;
+mod protection;
 pub(crate) mod ready;
 mod start;
 mod temporary;
@@ -59,6 +60,7 @@ const HAND_OVER: Duration = Duration::from_secs(5);
 /// use dq_server::Node;
 ///
 /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// // DQ_SECRET_FILE names the cluster's secret.
 /// let node = Node::builder("/var/lib/notes").address("10.0.0.2:9000").start()?;
 /// node.wait_ready(Duration::from_secs(60))?;
 /// println!("listening on {}", node.local_addr());
@@ -241,7 +243,7 @@ impl Node {
         self.0.finish_own_calls();
         Ok(match self.0.end()? {
             Some(Listener::Unix(listener, _)) => Some(listener.into()),
-            Some(Listener::Tcp(_)) | None => None,
+            Some(Listener::Tcp(_, _)) | None => None,
         })
     }
 }

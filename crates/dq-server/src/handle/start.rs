@@ -117,7 +117,10 @@ impl NodeBuilder {
     /// # Errors
     /// See [`StartError`]. No part of the node is left running.
     pub fn start_on(mut self, socket: BoundSocket) -> Result<Node, StartError> {
+        self.settle_credentials()?;
         self.check()?;
+        let own_user = self.protect(socket.local_addr())?;
+        self.admit_members(self.search.addresses().chain([&self.settings.address]));
         self.settings.first_members = self.search.peers.as_ref().map_or(0, Vec::len);
         self.search.founding = self.founding();
         let (address, unix_peers) = (socket.local_addr().clone(), self.unix_peers);
@@ -125,6 +128,7 @@ impl NodeBuilder {
         let listen = |socket: BoundSocket| {
             socket
                 .listen(unix_peers)
+                .map(|listener| listener.only_for(own_user.clone()))
                 .map_err(|source| StartError::Bind {
                     address: address.to_string(),
                     source,
@@ -139,6 +143,7 @@ impl NodeBuilder {
         // other.
         let (mut prepared, port) = self.prepare_or_heal(socket, listen)?;
         let (candidate, given) = (&prepared.candidate, self.search.addresses());
+        self.admit_members(candidate.members.servers.iter().map(|it| &it.address));
         let (client, dialer) = (self.peer_client(), self.peer_dialer());
         let is_old_copy = join::check_before_start(candidate, given, client, &dialer)?;
         if is_old_copy {
@@ -431,7 +436,8 @@ impl NodeBuilder {
         let handshakes = match self.tls.clone() {
             // Handshakes may use half of the connection limit, which leaves the rest for established connections.
             Some(tls) if matches!(local_addr, BindAddr::Tcp(_)) => {
-                let started = Handshakes::start(tls, connections_max / 2, mailbox.clone());
+                let plain = Arc::downgrade(&host.plain);
+                let started = Handshakes::start(tls, plain, connections_max / 2, mailbox.clone());
                 Some(started.map_err(StartError::Io)?)
             }
             _ => None,
@@ -496,6 +502,12 @@ impl NodeBuilder {
         let given = self.search.addresses().cloned();
         let own = std::iter::once(candidate.address.clone());
         own.chain(given).chain(members).collect()
+    }
+
+    fn admit_members<'a>(&self, addresses: impl Iterator<Item = &'a String>) {
+        if let Some(tls) = &self.tls {
+            tls.admit_members(addresses.map(String::as_str));
+        }
     }
 
     fn peer_dialer(&self) -> Arc<dyn Dial> {

@@ -11,7 +11,7 @@ use dq_wire::HostReport;
 use mio::Waker;
 
 use super::net::dial::Link;
-use super::net::tls::Secured;
+use super::net::tls::Admitted;
 use super::sys::threads::lock;
 use crate::exec::Finished;
 use crate::metrics::{Metrics, SlowStatement};
@@ -39,11 +39,11 @@ pub enum Mail {
     /// A dial has finished. Holds the peer's id, the attempt number and the result.
     Dialled(u64, u64, std::io::Result<Link>),
     /// A connection's TLS handshake has finished, or `None` if it failed.
-    Secured(Option<Box<Secured>>),
+    Admitted(Option<Box<Admitted>>),
     /// A TLS handshake has failed because of the certificate that was presented.
     CertificateRefused,
-    /// The revocation list has been reloaded.
-    Revocations(Arc<dq_tls::Revocations>),
+    /// The CAs and revocations have been reloaded.
+    Trust(Arc<dq_tls::Trust>),
     /// The host application has connected through an in-memory pipe, which reports to this mailbox.
     Piped(NodeEnd, Mailbox),
     /// A pipe is readable, writable or closed.

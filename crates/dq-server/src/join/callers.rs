@@ -10,7 +10,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Sender, TryRecvError};
-use dq_tls::{ServerConnection, TlsConfig};
+use dq_tls::{ServerConnection, TlsConfig, is_tls};
 use dq_wire::request::RequestError;
 use dq_wire::{Header, Request, Response};
 
@@ -59,7 +59,14 @@ impl Caller {
         let stream = TcpStream::from(socket);
         stream.set_nonblocking(false)?;
         stream.set_write_timeout(Some(TIMEOUT))?;
-        let tls = tls.map(|tls| ServerConnection::new(tls.server()));
+        stream.set_read_timeout(Some(TIMEOUT))?;
+        let mut first = [0; 2];
+        let is_plain = tls.is_some_and(TlsConfig::allows_plain)
+            && stream.peek(&mut first)? == 2
+            && !is_tls(&first);
+        let tls = tls
+            .filter(|_| !is_plain)
+            .map(|tls| ServerConnection::new(tls.server()));
         Ok(Caller {
             socket: Timed(stream, Instant::now() + TIMEOUT),
             tls: tls.transpose().map_err(io::Error::other)?,

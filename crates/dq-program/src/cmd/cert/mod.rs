@@ -5,15 +5,17 @@
 //!
 //! Signing requests for other CAs are not supported.
 
+use std::env;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
 use std::net::IpAddr;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-use clap::{Args, Subcommand};
+use clap::{ArgGroup, Args, Subcommand};
 use dq_client::{Right, Rights};
 use dq_server::TlsConfig;
+use dq_tls::Secret;
 use jiff::{Timestamp, ToSpan, civil::Date, tz::TimeZone};
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
@@ -36,13 +38,13 @@ pub(crate) enum Cert {
     Ca(Authority),
     /// Create the certificate and key of a node: NAME.crt and NAME.key.
     Node(Leaf),
-    /// Create the certificate and key of a client: NAME.crt and NAME.key.
+    /// Create the certificate and key of a client, with the given rights: NAME.crt and NAME.key.
     ///
-    /// Without --read, --write or --admin, the certificate states no rights and therefore has all of them.
+    /// With a secret, create the single file NAME.pem, which the client passes as --secret-file.
     Client(Client),
-    /// Revoke certificates: add them to the revocation list ca.crl, which is created if necessary.
+    /// Revoke certificates: add them to the revocation list in ca.crt.
     ///
-    /// Copy the list to the file that --tls-crl names on every node.
+    /// Copy that file to every node and client. The list is also written to ca.crl, for --tls-crl.
     Revoke(revoke::Revoke),
 }
 
@@ -71,15 +73,19 @@ pub(crate) struct Leaf {
     /// Directory to write the files to.
     #[arg(long, value_name = "DIR", default_value = ".")]
     out: PathBuf,
-    /// Days until it expires.
-    #[arg(long, value_name = "NUMBER", default_value_t = 365, value_parser = clap::value_parser!(i32).range(1..=36_500))]
-    days: i32,
+    /// Days until it expires. Default: 365, and with a secret, no limit.
+    #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(i32).range(1..=36_500))]
+    days: Option<i32>,
 }
 
 #[derive(Debug, Args)]
+#[command(group = ArgGroup::new("rights").args(["read", "write", "admin"]).required(true).multiple(true))]
 pub(crate) struct Client {
     #[command(flatten)]
     leaf: Leaf,
+    /// File with the cluster's secret, to sign with in place of a CA. Default, if there is no ca.key: DQ_SECRET_FILE or DQ_SECRET.
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["ca", "cluster"])]
+    secret_file: Option<PathBuf>,
     /// Allow reading these comma-separated databases, or * for all.
     #[arg(long, value_name = "NAME", value_delimiter = ',', value_parser = database)]
     read: Vec<String>,
@@ -93,6 +99,42 @@ pub(crate) struct Client {
 }
 
 impl Client {
+    fn create(&self) -> Result<()> {
+        let (leaf, usages) = (&self.leaf, [ExtendedKeyUsagePurpose::ClientAuth]);
+        let Some(secret) = self.secret()? else {
+            return leaf.create(&usages, &self.rights());
+        };
+        let mut params = leaf.parameters(&usages, &self.rights())?;
+        if leaf.days.is_none() {
+            // It ends with its secret.
+            (params.not_before, params.not_after) =
+                (date_time_ymd(1970, 1, 1), date_time_ymd(9999, 1, 1));
+        }
+        let path = Files::new(&leaf.out, &leaf.name).cert.with_extension("pem");
+        super::secret::create_private(&path, &secret.issue(&params)?)
+            .map_err(|error| not_created(&path, &error))?;
+        let path = path.display();
+        Ok(writeln!(
+            io::stdout(),
+            "created {path}: use it with --secret-file {path}"
+        )?)
+    }
+
+    fn secret(&self) -> Result<Option<Secret>> {
+        let has_authority = Files::new(&self.leaf.ca, "ca").key.exists();
+        let variable = |name| env::var_os(name).filter(|it| !it.is_empty() && !has_authority);
+        let file = self
+            .secret_file
+            .clone()
+            .or_else(|| variable("DQ_SECRET_FILE").map(PathBuf::from));
+        let secret = match (file, variable("DQ_SECRET")) {
+            (Some(file), _) => Secret::read(&file),
+            (None, Some(value)) => Secret::parse(&value.to_string_lossy(), "DQ_SECRET".as_ref()),
+            (None, None) => return Ok(None),
+        };
+        Ok(Some(secret?))
+    }
+
     fn rights(&self) -> Rights {
         let mut rights = if self.admin {
             Rights::all()
@@ -134,7 +176,7 @@ impl Cert {
             Cert::Ca(authority) => authority.create(),
             // Nodes are clients of each other.
             Cert::Node(leaf) => leaf.create(&[ServerAuth, ClientAuth], &Rights::none()),
-            Cert::Client(client) => client.leaf.create(&[ClientAuth], &client.rights()),
+            Cert::Client(client) => client.create(),
             Cert::Revoke(revoke) => revoke.run(),
         }
     }
@@ -151,7 +193,11 @@ impl Authority {
 }
 
 impl Leaf {
-    fn create(&self, usages: &[ExtendedKeyUsagePurpose], rights: &Rights) -> Result<()> {
+    fn parameters(
+        &self,
+        usages: &[ExtendedKeyUsagePurpose],
+        rights: &Rights,
+    ) -> Result<CertificateParams> {
         if self.name.is_empty() || self.name.contains('/') {
             bail!("{:?} is not a valid file name", self.name);
         }
@@ -170,8 +216,12 @@ impl Leaf {
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = usages.to_vec();
         params.use_authority_key_identifier_extension = true;
-        set_validity(&mut params, self.days)?;
+        set_validity(&mut params, self.days.unwrap_or(365))?;
+        Ok(params)
+    }
 
+    fn create(&self, usages: &[ExtendedKeyUsagePurpose], rights: &Rights) -> Result<()> {
+        let params = self.parameters(usages, rights)?;
         let ca = Files::new(&self.ca, "ca");
         let key = new_key()?;
         let certificate = params.signed_by(&key, &ca.issuer()?)?;
@@ -234,6 +284,16 @@ fn check_host(host: &str) -> Result<(), String> {
     Ok(())
 }
 
+fn not_created(path: &Path, error: &io::Error) -> String {
+    match error.kind() {
+        io::ErrorKind::AlreadyExists => format!(
+            "{} exists: move it, or choose another --out",
+            path.display()
+        ),
+        _ => at(path, error),
+    }
+}
+
 /// The files of a certificate.
 struct Files {
     cert: PathBuf,
@@ -269,13 +329,7 @@ impl Files {
                 .create_new(true)
                 .mode(mode)
                 .open(path);
-            Ok(file.map_err(|error| match error.kind() {
-                io::ErrorKind::AlreadyExists => {
-                    let path = path.display();
-                    format!("{path} exists: move it, or choose another --out")
-                }
-                _ => at(path, &error),
-            })?)
+            Ok(file.map_err(|error| not_created(path, &error))?)
         };
         let mut cert_file = create(&self.cert, 0o644)?;
         let written = create(&self.key, 0o600).map(|mut key_file| {

@@ -10,8 +10,10 @@ use jiff::Timestamp;
 use rcgen::{
     CertificateRevocationListParams, KeyIdMethod, RevokedCertParams, SerialNumber, date_time_ymd,
 };
+use tokio_rustls::rustls::pki_types::CertificateRevocationListDer;
+use tokio_rustls::rustls::pki_types::pem::PemObject;
 
-use super::Files;
+use super::{AUTHORITY, Files};
 use crate::Result;
 use crate::files::at;
 
@@ -20,7 +22,7 @@ pub(crate) struct Revoke {
     /// Certificate files, with or without .crt. Give none to create an empty list.
     #[arg(value_name = "FILE")]
     certificates: Vec<PathBuf>,
-    /// Directory that contains ca.crt and ca.key, and the list.
+    /// Directory that contains ca.crt and ca.key.
     #[arg(long, value_name = "DIR", default_value = ".")]
     ca: PathBuf,
 }
@@ -34,19 +36,11 @@ impl Revoke {
         let _lock = lock.map_err(|error| at(&ca.key, &error))?;
 
         let list = ca.cert.with_extension("crl");
-        let mut revoked = match fs::symlink_metadata(&list) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                if !self.certificates.is_empty() {
-                    log::warn!(
-                        "{} does not exist, so this starts a new list: if the nodes already have one, copy it there \
-                         and run this again, or its certificates become valid again",
-                        list.display()
-                    );
-                }
-                Revocations::default()
-            }
-            _ => Revocations::from_files(&list, &ca.cert)?,
-        };
+        let mut revoked = Revocations::from_authorities(&ca.cert)?;
+        if !matches!(fs::symlink_metadata(&list), Err(error) if error.kind() == io::ErrorKind::NotFound)
+        {
+            revoked = revoked.union(Revocations::from_files(&list, &ca.cert)?);
+        }
         let mut report = String::new();
         for file in self.certificates.iter().map(|name| certificate_file(name)) {
             report += &if revoked.add(&file, &ca.cert)? {
@@ -57,17 +51,22 @@ impl Revoke {
         }
         let pem = parameters(&revoked).signed_by(&issuer)?.pem()?;
 
-        // A node may be watching the file, so it is replaced in one step.
-        let new = list.with_extension("crl.new");
-        let replaced = replace(&list, &new, &pem, &ca);
-        if replaced.is_err() {
-            let _ = fs::remove_file(&new);
-        }
-        replaced?;
-        let (list, count) = (list.display(), revoked.serials().count());
+        let is_accepted = |new: &Path| {
+            if Revocations::from_files(new, &ca.cert).is_err() {
+                let (cert, key) = (ca.cert.display(), ca.key.display());
+                bail!("{cert} and {key} are not a CA that `dq-server cert ca` has created");
+            }
+            Ok(())
+        };
+        let authorities = fs::read_to_string(&ca.cert).map_err(|error| at(&ca.cert, &error))?;
+        replace(&list, &pem, is_accepted)?;
+        replace(&ca.cert, &(without_own_lists(&authorities) + &pem), |_| {
+            Ok(())
+        })?;
+        let (cert, list, count) = (ca.cert.display(), list.display(), revoked.serials().count());
         writeln!(
             io::stdout(),
-            "{report}wrote {list}, with {count} revoked: give it to every node with --tls-crl"
+            "{report}wrote {cert}, with {count} revoked: copy it to every node and client. For --tls-crl, {list} has the same list"
         )?;
         Ok(())
     }
@@ -105,16 +104,44 @@ fn parameters(revoked: &Revocations) -> CertificateRevocationListParams {
     }
 }
 
-/// Writes `pem` to `new`, checks that nodes will accept it, and renames it to `list`.
-fn replace(list: &Path, new: &Path, pem: &str, ca: &Files) -> Result<()> {
-    let written = File::create(new).and_then(|mut file| {
-        file.write_all(pem.as_bytes())?;
+/// Returns a CAs' file without the lists that the new one replaces. Those of other people's CAs stay.
+fn without_own_lists(mut text: &str) -> String {
+    const END: &str = "-----END X509 CRL-----";
+    let mut kept = String::new();
+    while let Some(start) = text.find("-----BEGIN X509 CRL-----")
+        && let Some(length) = text[start..].find(END)
+    {
+        let (before, rest) = text.split_at(start);
+        let (block, after) = rest.split_at(length + END.len());
+        let is_own =
+            CertificateRevocationListDer::from_pem_slice(block.as_bytes()).is_ok_and(|list| {
+                list.windows(AUTHORITY.len())
+                    .any(|it| it == AUTHORITY.as_bytes())
+            });
+        kept.extend([before, if is_own { "" } else { block }]);
+        text = after;
+    }
+    (kept + text).trim_end().to_owned() + "\n"
+}
+
+/// Replaces a file in one step, since a node may be watching it. `check` gets the new file first.
+fn replace(path: &Path, text: &str, check: impl FnOnce(&Path) -> Result<()>) -> Result<()> {
+    // A link may lead to the file that a node reads.
+    let path = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
+    let mut new = path.clone().into_os_string();
+    new.push(".new");
+    let new = PathBuf::from(new);
+    let written = File::create(&new).and_then(|mut file| {
+        if let Ok(old) = fs::metadata(&path) {
+            file.set_permissions(old.permissions())?;
+        }
+        file.write_all(text.as_bytes())?;
         file.sync_all()
     });
-    written.map_err(|error| at(new, &error))?;
-    if Revocations::from_files(new, &ca.cert).is_err() {
-        let (cert, key) = (ca.cert.display(), ca.key.display());
-        bail!("{cert} and {key} are not a CA that `dq-server cert ca` has created");
-    }
-    Ok(fs::rename(new, list).map_err(|error| at(list, &error))?)
+    let checked = written
+        .map_err(|error| at(&new, &error).into())
+        .and_then(|()| check(&new));
+    let replaced =
+        checked.and_then(|()| Ok(fs::rename(&new, &path).map_err(|error| at(&path, &error))?));
+    replaced.inspect_err(|_| _ = fs::remove_file(&new))
 }

@@ -127,11 +127,15 @@ impl Candidate {
         let options = [("lease", &self.name), ("holder", &self.id)];
         let mut options =
             Vec::from(options.map(|(name, value)| format!("--{name}={value}").into()));
-        for (name, (_, path)) in ["--tls-cert", "--tls-key", "--tls-ca"]
-            .into_iter()
-            .zip(target.tls.variables())
-        {
-            options.extend([name.into(), std::path::absolute(path)?.into()]);
+        for (variable, value) in target.tls.variables()? {
+            options.push(
+                variable
+                    .replace("DQ_", "--")
+                    .replace('_', "-")
+                    .to_lowercase()
+                    .into(),
+            );
+            options.extend((variable != "DQ_INSECURE").then_some(value));
         }
         Ok(options)
     }

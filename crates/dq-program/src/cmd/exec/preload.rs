@@ -83,9 +83,7 @@ impl Preload {
             let values = [lease, holder].map(OsString::from_vec);
             command.envs(lease::VARIABLES.into_iter().zip(values));
         }
-        for (name, path) in exec.target.tls.variables() {
-            command.env(name, std::path::absolute(path)?);
-        }
+        command.envs(exec.target.tls.variables()?);
         Ok(())
     }
 

@@ -66,7 +66,8 @@ fn parse_from(command: &Command, mut arguments: Vec<OsString>) -> Result<ArgMatc
     if let Some((given, file)) = health.zip(node_file) {
         // If the file is needed and cannot be read, that is reported below.
         for (key, value) in strings(file).unwrap_or_default() {
-            let is_option = ["address", "tls-cert", "tls-key", "tls-ca"].contains(&key.as_str());
+            let is_option =
+                ["address", "secret-file", "tls-cert", "tls-key", "tls-ca"].contains(&key.as_str());
             if is_option && given.value_source(&key.replace('-', "_")).is_none() {
                 arguments.push(format!("--{key}={value}").into());
             }
@@ -117,7 +118,7 @@ fn missing_address_option(error: &clap::Error, arguments: &[OsString]) -> Option
 }
 
 /// Returns arguments that supply the missing option: from the environment variable, or else from the node that `file`
-/// configures, together with those of its TLS options that are not in `given`.
+/// configures, together with those of its credentials that are not in `given`.
 ///
 /// # Errors
 /// Why the file does not name a node.
@@ -142,8 +143,15 @@ fn server(
         let variable = format!("DQ_{}", key.replace('-', "_").to_uppercase());
         given.iter().any(is_it) || std::env::var_os(variable).is_some()
     };
-    for key in ["tls-cert", "tls-key", "tls-ca"] {
-        if let Some(path) = value(key).filter(|_| !is_set(key)) {
+    let has_secret = is_set("secret") || is_set("secret-file");
+    for key in ["secret-file", "tls-cert", "tls-key", "tls-ca"] {
+        let is_given = has_secret
+            || is_set(if key == "secret-file" {
+                "tls-cert"
+            } else {
+                key
+            });
+        if let Some(path) = value(key).filter(|_| !is_given) {
             arguments.push(format!("--{key}={path}").into());
         }
     }

@@ -22,7 +22,7 @@ use nix::sys::signal::{SigSet, Signal};
 
 use super::units::Unit;
 use crate::backup::options::Schedule;
-use crate::connect::{Tls, trimmed};
+use crate::connect::{Tls, Unprotected, trimmed};
 use crate::lock_holder::holder;
 use crate::{Result, http};
 
@@ -100,11 +100,11 @@ pub(crate) struct Run {
     /// too, since any of those could otherwise act as a node. Use the same value on all nodes.
     #[arg(long, help_heading = "TLS", value_name = "NAME", requires = "tls_cert")]
     tls_node_name: Option<String>,
-    /// Certificate revocation list, as `cert revoke` writes it. The file is reloaded when it changes, and connections
+    /// Certificate revocation list, in addition to those in the file of --tls-ca. The file is reloaded when it changes, and connections
     /// with a revoked certificate are closed.
     #[arg(long, help_heading = "TLS", value_name = "FILE", requires = "tls_cert")]
     tls_crl: Option<PathBuf>,
-    /// Refuse client certificates that state no rights. By default they have all rights.
+    /// Refuse client certificates that state no rights. By default they have all rights if they name this cluster.
     #[arg(long, help_heading = "TLS", requires = "tls_cert")]
     tls_require_rights: bool,
 
@@ -259,6 +259,8 @@ fn settings(run: &Run, tls: Option<&TlsConfig>) -> Result<NodeBuilder> {
         .roles((run.roles == Roles::On).then(RoleTargets::default))
         .failure_domain(run.failure_domain)
         .weight(run.weight)
+        .insecure(run.tls.insecure)
+        .serves_all_users()
         .rejoin(run.rejoin);
     if let Some(id) = run.id {
         builder = builder.id(id);
@@ -307,12 +309,15 @@ pub(crate) fn serve(run: &Run) -> Result<()> {
     let tls = tls_config(run)?;
     let backups = run.backups.builder()?;
     let mut builder = settings(run, tls.as_ref())?;
-    let http = run.http.bind(tls.as_ref())?;
+    let http = run.http.bind(tls.as_ref(), run.tls.insecure)?;
     if let Some(url) = http.url(&run.address) {
         builder = builder.http_url(url).reserve_files(http.files_max());
     }
     let started = exit_on_signal(&signals, tls.as_ref(), || builder.start())?;
-    let node = started.map_err(|error| explain(&error, run))?;
+    let node = match started {
+        Err(StartError::Unprotected(risk)) => return Err(Unprotected::without_secret(&risk).into()),
+        started => started.map_err(|error| explain(&error, run))?,
+    };
     log::info!(
         "node {} is starting at {}: dq {}, data in {}",
         node.id(),
@@ -321,13 +326,6 @@ pub(crate) fn serve(run: &Run) -> Result<()> {
         run.dir.display()
     );
     log_memory(node.id(), run.memory);
-    if tls.is_none() && is_reachable(node.local_addr()) {
-        log::warn!(
-            "no TLS on {}: any process that reaches this port can read and erase all databases; \
-             use --tls-cert or a firewall",
-            node.local_addr()
-        );
-    }
     let latency = run.network_latency_ms.map(Duration::from_millis);
     let http = http.serve(&node, latency, Duration::from_millis(run.statement_timeout))?;
     let announced = writeln!(std::io::stdout(), "listening on {}", node.local_addr());
@@ -387,7 +385,7 @@ fn log_memory(id: u64, configured: Option<u64>) {
     }
 }
 
-/// Reads the certificates and the revocation list, if TLS is in use.
+/// Reads the credentials and the revocation list, if TLS is in use.
 fn tls_config(run: &Run) -> Result<Option<TlsConfig>> {
     let Some(mut tls) = run.tls.config()? else {
         return Ok(None);
@@ -401,15 +399,14 @@ fn tls_config(run: &Run) -> Result<Option<TlsConfig>> {
     if run.tls_require_rights {
         tls = tls.require_rights()?;
     }
-    Ok(Some(tls))
-}
-
-/// Returns whether other machines may reach this address.
-fn is_reachable(address: &BindAddr) -> bool {
-    match address {
-        BindAddr::Tcp(address) => !address.ip().to_canonical().is_loopback(),
-        BindAddr::Abstract(_) => false,
+    if let Some(hosts) = run
+        .http
+        .hosts(&run.address)
+        .filter(|_| tls.is_from_secret())
+    {
+        tls = tls.for_hosts(hosts)?;
     }
+    Ok(Some(tls.allow_plain(run.tls.insecure)))
 }
 
 /// Returns a start-up error as one line, with the path concerned and what to do next.

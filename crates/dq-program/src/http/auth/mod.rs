@@ -301,7 +301,9 @@ impl Gate {
                 Identity::User(user.map_err(|error| self.refuse_login(error, client))?)
             }
             (_, _, Some(peer)) => Identity::Certificate(peer.clone()),
-            (None, _, None) if self.tls.is_none() => Identity::Unchecked,
+            (None, _, None) if self.tls.as_ref().is_none_or(TlsConfig::allows_plain) => {
+                Identity::Unchecked
+            }
             (_, _, None) => Identity::Anonymous,
         };
         // The file may have changed while the password was being hashed.

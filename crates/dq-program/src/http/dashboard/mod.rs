@@ -43,10 +43,16 @@ pub(crate) struct Dashboard {
     statements: Cached<Arc<[(u64, ActiveStatement)]>>,
     /// The database for the dashboard's SQL console, or `None` if SQL is disabled.
     sql: Option<String>,
+    /// Whether strangers on other machines can see the page.
+    is_public: bool,
 }
 
 impl Dashboard {
-    pub(crate) fn new(cluster: Arc<Cluster<'static>>, sql: Option<String>) -> Dashboard {
+    pub(crate) fn new(
+        cluster: Arc<Cluster<'static>>,
+        sql: Option<String>,
+        is_public: bool,
+    ) -> Dashboard {
         Dashboard {
             policy: policy(),
             history: History::default(),
@@ -54,6 +60,7 @@ impl Dashboard {
             databases: Cached::new(DATABASES_FRESH),
             statements: Cached::new(STATEMENTS_FRESH),
             sql,
+            is_public,
         }
     }
 
@@ -72,6 +79,8 @@ impl Dashboard {
 
     /// Serves `/page.json`, with only the databases that the client may see. The caches have those of all clients.
     pub(super) async fn facts(&self, metrics: &Metrics, access: &Access) -> HttpResponse {
+        let sees =
+            |database: &str| (!self.is_public || self.sql.is_some()) && access.sees(database);
         let cluster = self.cluster.clone();
         let list = move || cluster.databases().ok().map(Arc::new);
         let databases = self.databases.get(list).await.flatten();
@@ -86,20 +95,20 @@ impl Dashboard {
             None => None,
         };
         let statements = statements.map(|all| {
-            let visible = all.iter().filter(|(_, one)| access.sees(&one.database));
+            let visible = all.iter().filter(|(_, one)| sees(&one.database));
             statements::to_json(&visible.cloned().collect::<Vec<_>>())
         });
         let databases: Option<Vec<_>> = databases.as_deref().map(|all| {
-            let visible = all.iter().filter(|one| access.sees(&one.name));
+            let visible = all.iter().filter(|one| sees(&one.name));
             visible.map(|one| (one.name.as_str(), one.bytes)).collect()
         });
         // The console starts with a database that the client may use.
         let sql = self.sql.as_deref().and_then(|default| {
             let first = databases.iter().flatten().next().map(|(name, _)| *name);
-            access.sees(default).then_some(default).or(first)
+            sees(default).then_some(default).or(first)
         });
         let mut slow = slow_statements(metrics);
-        slow.retain(|one| access.sees(one.database));
+        slow.retain(|one| sees(one.database));
         json(crate::json::to_string(&Facts {
             id: metrics.id.to_string(),
             address: &metrics.address,

@@ -204,7 +204,7 @@ fn ca_bundle_is_read_whole_or_refused() {
 fn cert_refuses_the_key_of_another_ca() {
     let (ca, other) = (Ca::new(), Ca::new());
     fs::copy(other.path("ca.key"), ca.path("ca.key")).expect("copied");
-    for arguments in ["client new", "node new"] {
+    for arguments in ["client new --admin", "node new"] {
         ca.cert(arguments)
             .fails_with("does not accept certificates");
         assert!(!ca.path("new.crt").exists());

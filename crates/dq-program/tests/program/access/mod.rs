@@ -41,10 +41,10 @@ impl Ca {
             "client reader --read sales",
             "client writer --write sales",
             "client admin --admin",
-            "client unstated",
         ] {
             ca.cert(arguments).succeeds();
         }
+        Files::issue_without_rights(ca.0.path(), "unstated");
         ca
     }
 

@@ -54,7 +54,13 @@ fn revocation_closes_connections_and_rolls_back() {
 fn revoked_node_receives_no_more_data() {
     let ca = Ca::new();
     let servers = ca.three();
-    let cluster = ca.cluster("admin", &servers[0]);
+    let mut uninformed = ca.files("admin");
+    uninformed.ca = ca.path("before.crt");
+    fs::copy(ca.path("ca.crt"), &uninformed.ca).expect("copied");
+    let config = Config::new()
+        .tls(uninformed.config())
+        .acquire_timeout(TIMEOUT);
+    let cluster = Cluster::new(config, testutil::store([&servers[0]]));
     let leader = retry(TIMEOUT, || cluster.leader()).id;
     let (revoked, others): (Vec<_>, Vec<_>) =
         servers.iter().partition(|it| it.id() == leader % 3 + 1);
@@ -74,6 +80,13 @@ fn revoked_node_receives_no_more_data() {
         .run_until_done("CREATE TABLE IF NOT EXISTS t (a)");
     // This client has no revocation list, so it still talks to the node.
     testutil::fails_with(1002, cluster.dump_from(revoked[0].address(), "later"));
+    let informed = ca
+        .cluster("admin", revoked[0])
+        .describe(revoked[0].address());
+    assert_contains!(
+        informed.expect_err("it is revoked"),
+        "its certificate has been revoked"
+    );
 }
 
 #[test]
@@ -93,15 +106,20 @@ fn revocation_does_not_wait_for_a_half_done_renewal() {
 #[test]
 fn vanished_revocation_is_logged() {
     let ca = Ca::new();
+    let before = fs::read(ca.path("ca.crt")).expect("it is there");
     ca.cert("revoke writer").succeeds();
-    let server = ca.single(&[]);
-    fs::rename(ca.path("ca.crl"), ca.path("moved")).expect("moved");
-    ca.cert("revoke reader").succeeds_with("starts a new list");
+    let server = start(Kind::Dq, Options::with_roles(1).tls(&ca.files("node1")));
+    is_revoked(&ca, "writer", &server);
+    fs::write(ca.path("ca.crt"), before).expect("written");
     wait_for_log(TIMEOUT, &server, "lacks 1 of the previous revocations");
 
-    fs::rename(ca.path("moved"), ca.path("ca.crl")).expect("moved");
+    // As with a CA of 0.10.0, only ca.crl has the first one now.
     ca.cert("revoke reader").succeeds_with("with 2 revoked");
     is_revoked(&ca, "writer", &server);
+    fs::remove_file(ca.path("ca.crl")).expect("removed");
+    ca.cert("revoke outsider").succeeds_with("with 3 revoked");
+    let text = fs::read_to_string(ca.path("ca.crt")).expect("it is there");
+    assert_eq!(text.matches("BEGIN X509 CRL").count(), 1);
 }
 
 #[test]
@@ -143,7 +161,7 @@ fn broken_lists(ca: &Ca) -> Vec<(Vec<u8>, &'static str)> {
     vec![
         (Vec::new(), "holds no revocation list"),
         (
-            fs::read(ca.path("ca.crt")).expect("it is there"),
+            fs::read(ca.path("reader.crt")).expect("it is there"),
             "holds no revocation list",
         ),
         (good[..good.len() / 2].to_vec(), "list 1 is truncated"),
@@ -221,7 +239,7 @@ fn revoked_intermediate_is_distrusted_although_it_is_in_the_ca_file() {
     for arguments in [
         "-CA ca.crt -CAkey ca.key -subj /CN=middle -keyout middle.key -out middle.crt",
         "-CA middle.crt -CAkey middle.key -subj /CN=leaf -keyout leaf.key -out leaf.crt \
-         -addext basicConstraints=CA:FALSE",
+         -addext basicConstraints=CA:FALSE -addext subjectAltName=DNS:dq",
     ] {
         let key = "req -x509 -noenc -newkey ec -pkeyopt ec_paramgen_curve:P-256";
         let mut openssl = Command::new("openssl");

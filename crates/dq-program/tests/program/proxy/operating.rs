@@ -130,7 +130,7 @@ fn wrong_options_are_refused_by_name() {
         |listen: &str, server: &str| dq_server(["proxy", "--listen", listen, "--server", server]);
     proxy("0.0.0.0:0", &own)
         .args(files.arguments())
-        .fails_with("only on a loopback address");
+        .fails_with("would get the proxy's rights");
     proxy("9100", &own).fails_with("--listen 9100");
     proxy(taken.address(), &own).fails_with(&format!("cannot listen on {}", taken.address()));
     proxy(&own, &own).fails_with("the proxy's own address");
@@ -153,7 +153,7 @@ fn lends_its_certificate_and_reports_a_wrong_one() {
     let with = |authority: &Authority, name| {
         Options::default().tls(&authority.issue(
             &dir.path().join(name),
-            &["app"],
+            &["127.0.0.1"],
             Flaw::ClientsOnly,
         ))
     };

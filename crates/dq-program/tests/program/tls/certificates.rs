@@ -74,7 +74,9 @@ fn clients_without_a_trusted_certificate_are_refused() {
     is_refused(Config::new(), &server, "with TLS only");
     for command in ["health --address", "sql --database app --server"] {
         let mut command = dq_server(command.split(' '));
-        command.arg(server.address()).fails_with("pass --tls-cert");
+        command
+            .arg(server.address())
+            .fails_with("pass --secret-file");
     }
 
     let trusting = |files: &Files| Config::new().tls(files.config());
@@ -155,8 +157,10 @@ fn running_node_reloads_valid_certificates() {
     is_alive(&new_client, &server);
     assert!(server.log().contains("read again"));
     is_refused(config(&old_client), &server, "not issued by a trusted CA");
-    // Existing connections stay.
-    before.run("INSERT INTO t DEFAULT VALUES");
+    wait_for("the old authority's connection is closed", || {
+        server.log().contains("no longer trusted")
+    });
+    drop(before);
 }
 
 #[test]

@@ -4,6 +4,7 @@
 mod certificates;
 mod groups;
 mod handshakes;
+mod secret;
 
 use std::io::{self, Read, Write};
 
@@ -77,7 +78,7 @@ fn tls_cluster_fails_over_and_sends_snapshots() {
     let authority = Authority::new();
     let names = ["127.0.0.1", "node.example"];
     let files = |name: &str| authority.issue(&dir.path().join(name), &names, Flaw::None);
-    let client = authority.issue(&dir.path().join("client"), &[], Flaw::ClientsOnly);
+    let client = authority.issue(&dir.path().join("client"), &names, Flaw::ClientsOnly);
     let node = |id: u64, join: &[&str]| {
         let options = Options::with_roles(id)
             .tls(&files(&format!("node{id}")))
@@ -126,22 +127,4 @@ fn tls_cluster_fails_over_and_sends_snapshots() {
             .probe_leader()
             .is_ok_and(|leader| !leader.is_empty() && leader != servers[index].address())
     });
-}
-
-#[test]
-fn public_address_without_tls_logs_a_warning() {
-    for (host, warns) in [("127.0.0.1", false), ("0.0.0.0", true)] {
-        let address = free_address().expect("one is free");
-        let (_, port) = address.rsplit_once(':').expect("a port");
-        let options = Options {
-            arguments: vec![format!("--bind={host}:{port}")],
-            address: Some(address.clone()),
-            ..Options::default()
-        };
-        let server = Server::start(Kind::Dq, options).expect("starts");
-        testutil::wait_for_log(TIMEOUT, &server, "listening on");
-        let log = server.log();
-        let has_warned = log.contains("can read and erase all databases");
-        assert_eq!(has_warned, warns, "{log}");
-    }
 }

@@ -6,6 +6,7 @@ use super::{EventLoop, LoopError};
 use crate::io::mailbox::Mail;
 use crate::io::net::listener::Stream;
 use crate::io::net::socket::Socket;
+use crate::io::net::tls::Admitted;
 use crate::io::sys::clock::{now_micros, now_ms};
 use crate::metrics::{Metrics, ShellMetrics};
 use crate::node::Input;
@@ -49,18 +50,25 @@ impl EventLoop {
                 self.parts.node.measure(now_micros());
                 self.parts.node.add_slow_read(slow);
             }
-            Mail::Secured(secured) => {
+            Mail::Admitted(admitted) => {
                 if let Some(handshakes) = &mut self.parts.handshakes {
                     handshakes.ended();
                 }
-                if let Some(secured) = secured {
-                    let stream = Stream::Tcp(secured.stream);
-                    let socket = Socket::new(stream, Some(secured.connection));
-                    self.adopt(socket, secured.peer.is_node(), Some(&secured.peer));
+                match admitted.map(|it| *it) {
+                    Some(Admitted::Secured(stream, connection, peer)) => {
+                        let socket = Socket::new(Stream::Tcp(stream), Some(connection));
+                        self.adopt(socket, peer.is_node(), Some(&peer));
+                    }
+                    Some(Admitted::Plain(stream, token)) => {
+                        let mut socket = Socket::new(Stream::Tcp(stream), None);
+                        socket.plain = token;
+                        self.adopt(socket, true, None);
+                    }
+                    None => {}
                 }
             }
             Mail::CertificateRefused => self.parts.node.count_refusal(),
-            Mail::Revocations(revoked) => self.close_revoked(&revoked),
+            Mail::Trust(trust) => self.close_revoked(&trust),
             Mail::Piped(pipe, mailbox) => self.adopt_pipe(pipe, mailbox),
             Mail::PipeReady(id) => self.pipe_event(id),
             Mail::Dialled(id, attempt, stream) => self.dialled(id, attempt, stream),

@@ -4,7 +4,7 @@ use std::io;
 use std::sync::Arc;
 
 use dq_client::pipe::NodeEnd;
-use dq_tls::{Peer, Revocations};
+use dq_tls::{Peer, Trust};
 use mio::Token;
 use mio::event::Event;
 
@@ -143,14 +143,14 @@ impl EventLoop {
         });
     }
 
-    /// Closes the connections from and to the holders of revoked certificates.
-    pub(super) fn close_revoked(&mut self, revoked: &Arc<Revocations>) {
+    /// Closes the connections from and to the holders of certificates that are no longer admitted.
+    pub(super) fn close_revoked(&mut self, trust: &Arc<Trust>) {
         let sockets = self.sockets.iter();
-        let closed = sockets.filter(|(_, socket)| socket.is_revoked(revoked));
+        let closed = sockets.filter(|(_, socket)| socket.is_revoked(trust));
         for id in closed.map(|(id, _)| *id).collect::<Vec<_>>() {
             self.feed(Input::Revoked(id));
         }
-        for id in self.parts.peers.close_revoked(now_ms(), revoked) {
+        for id in self.parts.peers.close_revoked(now_ms(), trust) {
             self.feed(Input::PeerLost(id));
         }
     }

@@ -93,8 +93,12 @@ impl Connector {
         Connector { names, ..self }
     }
 
-    /// Has these members' names looked up now and then, so that an election needs no name server.
+    /// Has these members' names looked up now and then, so that an election needs no name server, and admits certificates for them.
     pub(crate) fn look_ahead<'a>(&self, members: impl IntoIterator<Item = &'a str>) {
+        let members = Vec::from_iter(members);
+        if let Some(tls) = &self.tls {
+            tls.admit_members(members.iter().copied());
+        }
         if let Some(names) = &self.names {
             names.look_ahead(members);
         }
@@ -102,9 +106,21 @@ impl Connector {
 
     /// Opens a stream within `timeout`, which also applies to each later read and write.
     fn open(&self, address: &str, timeout: Duration) -> io::Result<Link> {
+        // An abstract socket does not leave the machine, and the node behind it does not use TLS.
+        let tls = self.tls.as_ref().filter(|_| !address.starts_with('@'));
+        TlsConfig::dial(tls, |tls| self.open_with(tls, address, timeout))
+    }
+
+    fn open_with(
+        &self,
+        tls: Option<&TlsConfig>,
+        address: &str,
+        timeout: Duration,
+    ) -> io::Result<Link> {
         let deadline = Instant::now() + timeout;
         let Some(names) = self.names.as_ref().filter(|_| !address.starts_with('@')) else {
-            return self.secure(
+            return Connector::secure(
+                tls,
                 self.dialer.dial(address, timeout)?,
                 address,
                 deadline,
@@ -116,7 +132,7 @@ impl Connector {
             .cluster
             .map_or(OldAddresses::Refuse, |_| OldAddresses::Accept);
         let dialled = names.connect(address, timeout, old)?;
-        let mut link = self.secure(dialled.socket.into(), address, deadline, timeout)?;
+        let mut link = Connector::secure(tls, dialled.socket.into(), address, deadline, timeout)?;
         if !dialled.is_old {
             return Ok(link);
         }
@@ -134,12 +150,12 @@ impl Connector {
             return Err(io::Error::new(io::ErrorKind::InvalidData, text));
         }
         let stream = TcpStream::connect_timeout(&link.stream.peer_addr()?, left())?;
-        self.secure(stream.into(), address, deadline, timeout)
+        Connector::secure(tls, stream.into(), address, deadline, timeout)
     }
 
     /// Completes a connection with the TLS handshake, if there is one.
     fn secure(
-        &self,
+        tls: Option<&TlsConfig>,
         fd: OwnedFd,
         address: &str,
         deadline: Instant,
@@ -150,8 +166,7 @@ impl Connector {
         let _ = stream.set_nodelay(true);
         stream.set_nonblocking(false)?;
         let mut link = Link { stream, tls: None };
-        // An abstract socket does not leave the machine, and the node behind it does not use TLS.
-        if let Some(tls) = self.tls.as_ref().filter(|_| !address.starts_with('@')) {
+        if let Some(tls) = tls {
             let left = deadline.saturating_duration_since(Instant::now());
             let limit = |left| link.limit(left, left);
             let stream = Uninterrupted(&link.stream);

@@ -15,6 +15,8 @@ use mio::event::Source;
 use mio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use socket2::{Domain, SockAddr, Socket, Type};
 
+use super::local_user::OwnUser;
+
 /// The listen backlog. After an election all pools reconnect together, and a dropped attempt costs its client a second.
 const BACKLOG: i32 = 4096;
 
@@ -176,7 +178,7 @@ impl BoundSocket {
         socket.set_nonblocking(true)?;
         socket.listen(BACKLOG)?;
         Ok(match self.addr {
-            BindAddr::Tcp(_) => Listener::Tcp(TcpListener::from_std(socket.into())),
+            BindAddr::Tcp(_) => Listener::Tcp(TcpListener::from_std(socket.into()), None),
             BindAddr::Abstract(_) => Listener::Unix(UnixListener::from_std(socket.into()), peers),
         })
     }
@@ -185,8 +187,8 @@ impl BoundSocket {
 /// A listening socket.
 #[derive(Debug)]
 pub enum Listener {
-    /// TCP.
-    Tcp(TcpListener),
+    /// TCP, perhaps only for one user of this machine.
+    Tcp(TcpListener, Option<OwnUser>),
     /// Abstract unix socket.
     Unix(UnixListener, UnixPeers),
 }
@@ -203,11 +205,25 @@ pub enum Stream {
 }
 
 impl Listener {
+    /// Makes a TCP socket check who connects.
+    pub(crate) fn only_for(self, own_user: Option<OwnUser>) -> Listener {
+        match self {
+            Listener::Tcp(listener, _) => Listener::Tcp(listener, own_user),
+            unix => unix,
+        }
+    }
+
     /// Accepts the next connection. Returns `Ok(None)` if it was rejected.
     pub fn accept(&self) -> io::Result<Option<Stream>> {
         match self {
-            Listener::Tcp(listener) => {
-                let (stream, _) = listener.accept()?;
+            Listener::Tcp(listener, own_user) => {
+                let (stream, peer) = listener.accept()?;
+                if own_user
+                    .as_ref()
+                    .is_some_and(|it| !it.admits(&stream, peer))
+                {
+                    return Ok(None);
+                }
                 // A failure only costs latency, not correctness.
                 let _ = stream.set_nodelay(true);
                 watch(&stream);
@@ -223,7 +239,7 @@ impl Listener {
     /// Closes a TCP socket. On Linux, any copy of it in a forked process stops listening too. An abstract socket is returned
     /// unchanged.
     pub(crate) fn close_tcp(self) -> Option<Listener> {
-        let Listener::Tcp(listener) = &self else {
+        let Listener::Tcp(listener, _) = &self else {
             return Some(self);
         };
         let _ = socket2::SockRef::from(listener).shutdown(Shutdown::Read);
@@ -233,7 +249,7 @@ impl Listener {
     /// Returns the socket for registration with mio.
     pub fn source(&mut self) -> &mut dyn Source {
         match self {
-            Listener::Tcp(listener) => listener,
+            Listener::Tcp(listener, _) => listener,
             Listener::Unix(listener, _) => listener,
         }
     }

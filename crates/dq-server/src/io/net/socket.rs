@@ -10,14 +10,14 @@ use std::time::Duration;
 
 use bytes::{Buf, Bytes};
 use dq_client::pipe::{self, ClientEnd, Entrance};
-use dq_tls::{Connection, Revocations};
+use dq_tls::{Connection, Trust};
 use dq_vfs::verify_spilled;
 use mio::event::Source;
 use mio::{Events, Interest, Poll, Registry, Token};
 use nix::sys::socket::{MsgFlags, send, sendmsg};
 
 use super::listener::{self, Network, Stream};
-use super::tls::Layer;
+use super::tls::{Layer, PlainToken};
 use crate::io::mailbox::{Mail, Mailbox};
 use crate::io::pool::queue::Client;
 use crate::io::sys::clock::now_ms;
@@ -38,6 +38,8 @@ pub(crate) struct Socket {
     /// The bytes pushed since the other end last sent any.
     response_bytes: usize,
     tls: Option<Box<Layer>>,
+    /// Counts a connection without TLS to a node that has credentials.
+    pub(crate) plain: Option<PlainToken>,
     queue: VecDeque<Bytes>,
     queued_bytes: usize,
     /// The token and interest that it is currently registered with.
@@ -75,6 +77,7 @@ impl Socket {
             is_probed: false,
             response_bytes: 0,
             tls: tls.map(|connection| Box::new(Layer::new(connection))),
+            plain: None,
             queue: VecDeque::new(),
             queued_bytes: 0,
             watched: None,
@@ -164,8 +167,8 @@ impl Socket {
     }
 
     /// Returns whether the remote end has presented one of these certificates.
-    pub(crate) fn is_revoked(&self, revoked: &Revocations) -> bool {
-        self.tls.as_ref().is_some_and(|tls| tls.is_revoked(revoked))
+    pub(crate) fn is_revoked(&self, trust: &Trust) -> bool {
+        self.tls.as_ref().is_some_and(|tls| tls.is_revoked(trust))
     }
 
     /// Returns whether the connection uses TLS.

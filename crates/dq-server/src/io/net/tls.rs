@@ -15,8 +15,10 @@
 //! Each handshake has an overall deadline, and their number is limited. At the limit, a connection from the network
 //! with the most handshakes is evicted: the oldest one, preferring those that have sent nothing.
 //!
-//! The same thread tells the event loop about a new revocation list. A connection is therefore either checked against
-//! that list, or reaches the event loop before it.
+//! While a cluster turns TLS on, a connection that does not begin with a handshake goes to the event loop as it is.
+//!
+//! The same thread tells the event loop about reloaded CAs and revocations. A connection is therefore either checked against
+//! them, or reaches the event loop before them.
 //!
 //! TLS is in the node because a proxy, as in go-dqlite's `app` package, costs two copies and two threads per connection,
 //! and hides backpressure.
@@ -25,12 +27,12 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::io::{self, IoSlice, Read, Write};
 use std::net::Shutdown;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
-use dq_tls::{Connection, Peer, Revocations, ServerConnection, TlsConfig, explain, is_tls};
+use dq_tls::{Connection, Peer, ServerConnection, TlsConfig, Trust, explain, is_tls};
 use dq_wire::Response;
 use mio::net::TcpStream;
 use mio::{Events, Interest, Poll, Token, Waker};
@@ -49,6 +51,7 @@ const READ_BYTES_MAX: usize = 64 * 1024;
 #[derive(Debug)]
 pub(crate) struct Layer {
     connection: Connection,
+    since: SystemTime,
     /// More data may be available than the last read returned.
     more: bool,
     /// close_notify has been queued.
@@ -61,6 +64,7 @@ impl Layer {
         connection.set_buffer_limit(Some(ENCRYPTED_MAX));
         Layer {
             connection,
+            since: SystemTime::now(),
             more: true,
             closed: false,
         }
@@ -110,9 +114,9 @@ impl Layer {
         self.connection.writer().write_vectored(slices)
     }
 
-    /// Returns whether the remote end has presented one of these certificates.
-    pub(crate) fn is_revoked(&self, revoked: &Revocations) -> bool {
-        revoked.includes_peer(&self.connection)
+    /// Returns whether the remote end's certificate is no longer admitted.
+    pub(crate) fn is_revoked(&self, trust: &Trust) -> bool {
+        trust.withdraws(&self.connection, self.since)
     }
 
     /// Returns whether ciphertext is waiting to be sent.
@@ -167,20 +171,22 @@ const LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// as it runs.
 const REPEAT_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The interval between checks for a new revocation list.
+/// The interval between checks for reloaded files.
 const REVOCATION_INTERVAL: Duration = Duration::from_millis(500);
 
 const WAKER: usize = 0;
 
-/// A connection that has completed its handshake.
+/// A connection that the handshake thread has admitted.
 #[derive(Debug)]
-pub struct Secured {
-    pub stream: TcpStream,
-    /// The TLS state.
-    pub connection: Connection,
-    /// The name and rights of the remote end.
-    pub peer: Peer,
+#[expect(clippy::large_enum_variant, reason = "it is boxed as a whole")]
+pub enum Admitted {
+    /// With its TLS state, and the name and rights of the remote end.
+    Secured(TcpStream, Connection, Peer),
+    Plain(TcpStream, Option<PlainToken>),
 }
+
+/// Each open connection without TLS has a clone, so that the node can report their number.
+pub(crate) type PlainToken = Arc<()>;
 
 /// An accepted connection, and whether another handshake has to be evicted to make space for it.
 type Begun = (TcpStream, bool);
@@ -195,9 +201,14 @@ pub(crate) struct Handshakes {
 }
 
 impl Handshakes {
-    /// Starts the thread, allowing at most `max` concurrent handshakes. It sends exactly one [`Mail::Secured`] per
+    /// Starts the thread, allowing at most `max` concurrent handshakes. It sends exactly one [`Mail::Admitted`] per
     /// connection.
-    pub(crate) fn start(tls: TlsConfig, max: usize, mailbox: Mailbox) -> io::Result<Handshakes> {
+    pub(crate) fn start(
+        tls: TlsConfig,
+        plain: Weak<()>,
+        max: usize,
+        mailbox: Mailbox,
+    ) -> io::Result<Handshakes> {
         let poll = Poll::new()?;
         let waker = Arc::new(Waker::new(poll.registry(), Token(WAKER))?);
         let (begin, begun) = unbounded();
@@ -205,7 +216,8 @@ impl Handshakes {
             poll,
             begun,
             max: max.clamp(1, CONCURRENT_MAX),
-            revocations: tls.revocations(),
+            trust: tls.trust(),
+            plain,
             tls,
             mailbox,
             handshakes: BTreeMap::new(),
@@ -261,8 +273,9 @@ struct Acceptor {
     begun: Receiver<Begun>,
     max: usize,
     tls: TlsConfig,
-    /// The revocation list that the event loop knows.
-    revocations: Option<Arc<Revocations>>,
+    /// The CAs and revocations that the event loop knows.
+    trust: Arc<Trust>,
+    plain: Weak<()>,
     mailbox: Mailbox,
     /// In arrival order, which is also deadline order.
     handshakes: BTreeMap<usize, Handshake>,
@@ -337,8 +350,7 @@ impl Acceptor {
             let first = self.handshakes.values().next();
             let timeout =
                 first.map(|handshake| handshake.until.saturating_duration_since(Instant::now()));
-            let check = self.revocations.as_ref().map(|_| REVOCATION_INTERVAL);
-            let timeout = timeout.into_iter().chain(check).min();
+            let timeout = timeout.into_iter().chain([REVOCATION_INTERVAL]).min();
             match self.poll.poll(&mut events, timeout) {
                 Ok(()) => {}
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
@@ -364,11 +376,10 @@ impl Acceptor {
     }
 
     fn report_revocations(&mut self) {
-        if let (Some(known), Some(current)) = (&mut self.revocations, self.tls.revocations())
-            && !Arc::ptr_eq(known, &current)
-        {
-            *known = Arc::clone(&current);
-            self.mailbox.send(Mail::Revocations(current));
+        let current = self.tls.trust();
+        if !Arc::ptr_eq(&self.trust, &current) {
+            self.trust = Arc::clone(&current);
+            self.mailbox.send(Mail::Trust(current));
         }
     }
 
@@ -384,7 +395,7 @@ impl Acceptor {
         let registry = self.poll.registry();
         if let Err(error) = registry.register(&mut stream, Token(token), interest) {
             log::warn!("cannot register a connection for polling: {error}");
-            return self.mailbox.send(Mail::Secured(None));
+            return self.mailbox.send(Mail::Admitted(None));
         }
         let handshake = Handshake {
             network: Network::of(&stream),
@@ -422,7 +433,7 @@ impl Acceptor {
             if handshake.stage() != Stage::Refused {
                 self.log_rejection(&handshake.stream, why);
             }
-            self.mailbox.send(Mail::Secured(None));
+            self.mailbox.send(Mail::Admitted(None));
         }
     }
 
@@ -449,27 +460,26 @@ impl Acceptor {
         match (progress, handshake) {
             (Progress::Pending, handshake) => self.keep(token, handshake),
             (Progress::Done, handshake) => self.hand_over(handshake),
-            (Progress::Gone, _) => self.mailbox.send(Mail::Secured(None)),
+            (Progress::Gone, _) => self.mailbox.send(Mail::Admitted(None)),
         }
     }
 
     fn hand_over(&self, mut handshake: Handshake) {
         let released = self.poll.registry().deregister(&mut handshake.stream);
-        let secured = match (released, handshake.state) {
+        let admitted = match (released, handshake.state) {
             (Ok(()), State::Handshaking(connection)) => {
                 // This fails if the certificate was revoked during the handshake.
                 let peer = self.tls.peer(&connection).ok().flatten();
                 peer.map(|peer| {
-                    Box::new(Secured {
-                        stream: handshake.stream,
-                        peer,
-                        connection: Connection::Server(*connection),
-                    })
+                    Admitted::Secured(handshake.stream, Connection::Server(*connection), peer)
                 })
+            }
+            (Ok(()), State::Silent) => {
+                Some(Admitted::Plain(handshake.stream, self.plain.upgrade()))
             }
             _ => None,
         };
-        self.mailbox.send(Mail::Secured(secured));
+        self.mailbox.send(Mail::Admitted(admitted.map(Box::new)));
     }
 
     /// Logs a rejected connection. Rate-limited, with a count of the suppressed messages.
@@ -520,6 +530,9 @@ impl Handshake {
                     Ok(1) => return Ok(Progress::Pending),
                     Err(error) if is_temporary(&error) => return Ok(Progress::Pending),
                     Ok(_) | Err(_) => return Ok(Progress::Gone),
+                }
+                if !is_tls(&first) && tls.allows_plain() {
+                    return Ok(Progress::Done);
                 }
                 if !is_tls(&first) {
                     // Send the error as a response to the client's first request, so that the client displays it.

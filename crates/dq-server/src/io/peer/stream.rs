@@ -13,7 +13,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use crossbeam_channel::Sender;
 use dq_raft::log::identity::ClusterId;
-use dq_tls::Revocations;
+use dq_tls::Trust;
 use dq_wire::Configuration;
 use mio::event::Event;
 use mio::{Registry, Token};
@@ -52,8 +52,8 @@ pub(crate) struct Peers {
     /// The last TLS error logged for each peer.
     logged_errors: BTreeMap<u64, String>,
     keepalive: Option<Keepalive>,
-    /// The newest revocation list, for streams whose handshake came before it.
-    revoked: Arc<Revocations>,
+    /// The CAs and revocations of the last reload, for streams whose handshake came before it.
+    trust: Option<Arc<Trust>>,
     next_look_ahead: u64,
 }
 
@@ -77,7 +77,7 @@ impl Peers {
             doubts: None,
             logged_errors: BTreeMap::new(),
             keepalive: None,
-            revoked: Arc::default(),
+            trust: None,
             next_look_ahead: 0,
         }
     }
@@ -215,7 +215,7 @@ impl Peers {
             let (stream, tls) = link.into_parts()?;
             let stream = mio::net::TcpStream::from_std(stream);
             let mut socket = Socket::new(Stream::Tcp(stream), tls);
-            if socket.is_revoked(&self.revoked) {
+            if self.trust.as_ref().is_some_and(|it| socket.is_revoked(it)) {
                 return Err(io::Error::other("its certificate has been revoked"));
             }
             let token = usize::try_from(token).map_err(io::Error::other)?;
@@ -282,10 +282,10 @@ impl Peers {
     }
 
     /// Closes the streams to nodes whose certificates have been revoked, and returns those nodes.
-    pub(crate) fn close_revoked(&mut self, now: u64, revoked: &Arc<Revocations>) -> Vec<u64> {
-        self.revoked = Arc::clone(revoked);
+    pub(crate) fn close_revoked(&mut self, now: u64, trust: &Arc<Trust>) -> Vec<u64> {
+        self.trust = Some(Arc::clone(trust));
         let streams = self.streams.streams();
-        let closed = streams.filter(|(_, connection)| connection.socket.is_revoked(revoked));
+        let closed = streams.filter(|(_, connection)| connection.socket.is_revoked(trust));
         let closed: Vec<u64> = closed.map(|(id, _)| id).collect();
         for &id in &closed {
             self.disconnect(id, now);

@@ -2,13 +2,14 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use dq_tls::{Expiry, TlsConfig};
 use dq_wire::disk::names::LOCK_FILE;
 use dq_wire::{BackupSettings, HostReport};
 
 use super::threads::lock;
+use crate::io::net::tls::PlainToken;
 use crate::metrics::{BackupMetrics, unix_seconds};
 
 const METADATA: [&str; 2] = ["metadata1", "metadata2"];
@@ -19,6 +20,7 @@ pub(crate) struct Host {
     /// The data directory.
     pub dir: PathBuf,
     tls: Option<TlsConfig>,
+    pub plain: PlainToken,
     backups: Mutex<Backups>,
     /// The number of stored pages that are known to be damaged, and of those that have been repaired.
     pub damaged_pages: AtomicU64,
@@ -45,6 +47,7 @@ impl Host {
             // The application may change its working directory.
             dir: std::path::absolute(&dir).unwrap_or(dir),
             tls,
+            plain: PlainToken::default(),
             backups: Mutex::default(),
             damaged_pages: AtomicU64::new(0),
             repaired_pages: AtomicU64::new(0),
@@ -90,6 +93,8 @@ impl Host {
             report.certificate = Some(first.file.display().to_string());
             report.certificate_expires = Some(unix_seconds(first.at));
         }
+        let allows_plain = self.tls.as_ref().is_some_and(TlsConfig::allows_plain);
+        report.plain_connections = allows_plain.then(|| Arc::strong_count(&self.plain) as u64 - 1);
         report.damaged_pages = self.damaged_pages.load(Ordering::Relaxed);
         let backups = self.backups();
         report.last_backup = backups.metrics.and_then(|m| m.last_good).map(unix_seconds);

@@ -205,7 +205,10 @@ impl Replica {
     /// Closes the connection of a client or node whose certificate has been revoked. Its transaction is rolled back,
     /// and the requests that it has pipelined are dropped.
     pub(crate) fn revoke(&mut self, conn: &mut Conn) {
-        self.record_refusal(&conn.client(), "its certificate has been revoked");
+        self.record_refusal(
+            &conn.client(),
+            "its certificate has been revoked, or its CA or secret is no longer trusted",
+        );
         conn.access.rights = Some(Arc::new(Rights::none()));
         self.abort_connection(conn);
     }

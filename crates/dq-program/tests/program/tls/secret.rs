@@ -1,0 +1,387 @@
+//! One secret: who gets in, where a process without it may listen, and how a running cluster gets or changes it.
+
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering::SeqCst};
+use std::thread;
+
+use dq_blackbox::needs;
+use dq_blackbox::program::{Run, dq_server};
+use dq_client::TlsConfig;
+use dq_server::{BindAddr, Node, StartError};
+
+use super::*;
+
+fn new_secret() -> String {
+    dq_server(["secret"]).succeeds()
+}
+
+/// Replaces a file in one step.
+fn write(dir: &TempDir, name: &str, text: &str) -> PathBuf {
+    let (new, path) = (dir.path().join("new"), dir.path().join(name));
+    fs::write(&new, text).unwrap();
+    fs::set_permissions(&new, Permissions::from_mode(0o640)).unwrap();
+    fs::rename(new, &path).unwrap();
+    path
+}
+
+fn option(file: &Path) -> String {
+    format!("--secret-file={}", file.display())
+}
+
+fn with_secret(secret: &str) -> Config {
+    testutil::patient().tls(TlsConfig::from_secret(secret).unwrap())
+}
+
+fn with_file(file: &Path) -> Config {
+    testutil::patient().tls(TlsConfig::from_secret_file(file).unwrap())
+}
+
+fn options(id: u64, file: &Path) -> Options {
+    Options::with_roles(id).with(&[&option(file)])
+}
+
+fn wait_until_healthy(servers: &[Server], credentials: &[&str]) -> String {
+    let addresses = Vec::from_iter(servers.iter().map(Server::address)).join(",");
+    let mut status = dq_server(["status", "--wait=60", "--server", &addresses]);
+    status.args(credentials).succeeds()
+}
+
+/// Inserts rows while `act` runs. None may fail, and each must be stored once.
+fn under_load(pool: &Pool, act: impl FnOnce()) {
+    pool.run("CREATE TABLE IF NOT EXISTS t (n); DELETE FROM t");
+    let (is_done, count) = (AtomicBool::new(false), AtomicI64::new(0));
+    thread::scope(|scope| {
+        scope.spawn(|| {
+            while !is_done.load(SeqCst) {
+                pool.run_with("INSERT INTO t VALUES (?)", (count.fetch_add(1, SeqCst),));
+                thread::sleep(std::time::Duration::from_millis(5));
+            }
+        });
+        let acted = std::panic::catch_unwind(std::panic::AssertUnwindSafe(act));
+        is_done.store(true, SeqCst);
+        acted.unwrap();
+    });
+    let stored: (i64, i64) = pool
+        .query_one("SELECT count(*), count(DISTINCT n) FROM t", ())
+        .unwrap();
+    assert_eq!(stored, (count.load(SeqCst), count.load(SeqCst)));
+}
+
+#[test]
+fn secret_admits_its_holders_and_an_issued_file_only_with_its_rights() {
+    let dir = TempDir::new().unwrap();
+    let secret = new_secret();
+    let file = write(&dir, "secret", &secret);
+    let server = start(Kind::Dq, options(1, &file));
+    let sql = |database: &str, text: &str| {
+        dq_server([
+            "sql",
+            "--server",
+            server.address(),
+            "--database",
+            database,
+            text,
+        ])
+    };
+    sql("app", "CREATE TABLE t (n)")
+        .env("DQ_SECRET", &secret)
+        .succeeds();
+    sql("app", "SELECT 1").fails_with("--secret-file");
+    sql("app", "SELECT 1")
+        .arg("--insecure")
+        .fails_with("TLS only");
+
+    let mut issue = dq_server(["cert", "client", "reports", &option(&file)]);
+    issue.current_dir(&dir).fails_with("--read");
+    issue.args(["--read", "app"]).succeeds();
+    issue.fails_with("exists");
+    let issued = dir.path().join("reports.pem");
+    sql("app", "SELECT * FROM t")
+        .arg(option(&issued))
+        .succeeds();
+    sql("app", "DROP TABLE t")
+        .arg(option(&issued))
+        .fails_with("write access");
+    let mut escalate = dq_server(["cert", "client", "root", "--admin", &option(&issued)]);
+    escalate
+        .current_dir(&dir)
+        .fails_with("not the cluster's secret");
+}
+
+#[test]
+fn both_sides_name_a_different_secret() {
+    let dir = TempDir::new().unwrap();
+    let server = start(Kind::Dq, options(1, &write(&dir, "secret", &new_secret())));
+    is_refused(with_secret(&new_secret()), &server, "a different secret");
+    testutil::wait_for_log(TIMEOUT, &server, "a different secret");
+}
+
+#[test]
+fn weak_or_public_secret_is_refused() {
+    let dir = TempDir::new().unwrap();
+    let status = || dq_server(["status", "--server=127.0.0.1:1"]);
+    status()
+        .env("DQ_SECRET", "hunter2")
+        .fails_with("DQ_SECRET: a secret is");
+    let file = dir.path().join("secret");
+    let mut create = dq_server([Path::new("secret"), &file]);
+    create.succeeds();
+    let first = fs::read(&file).unwrap();
+    assert_contains!(create.succeeds(), "already holds");
+    assert_eq!(fs::read(&file).unwrap(), first);
+    fs::set_permissions(&file, Permissions::from_mode(0o644)).unwrap();
+    status().arg(option(&file)).fails_with("chmod o=");
+    create.fails_with("left alone");
+}
+
+#[test]
+fn nothing_listens_beyond_loopback_without_credentials() {
+    let dir = TempDir::new().unwrap();
+    let run = format!(
+        "run --dir {} --address 127.0.0.1:1 --bind",
+        dir.path().display()
+    );
+    for command in [
+        format!("{run} 0.0.0.0:0"),
+        format!("{run} 127.0.0.1:0 --http 0.0.0.0:0"),
+        format!("{run} 127.0.0.1:0 --http 0.0.0.0:0 --http-sql on"),
+        "proxy --server 127.0.0.1:1 --listen 0.0.0.0:0".to_owned(),
+    ] {
+        let (status, text) = dq_server(command.split(' ')).ends();
+        assert_eq!(status, Some(2), "{command}: {text}");
+        assert_contains!(text, "anyone who reaches", "--insecure");
+    }
+    assert_eq!(fs::read_dir(&dir).unwrap().count(), 0);
+}
+
+#[test]
+fn running_cluster_gets_a_secret_node_by_node() {
+    let dir = TempDir::new().unwrap();
+    let file = write(&dir, "secret", &new_secret());
+    let mut servers = testutil::joined((1..=3).map(Options::with_roles));
+    let (secret, both) = (
+        option(&file),
+        [&option(&file), "--insecure"].map(str::to_owned),
+    );
+    let restart_all = |servers: &mut [Server], arguments: &[String]| {
+        for at in 0..3 {
+            servers[at].stop().unwrap();
+            servers[at].set_arguments(arguments.to_vec());
+            servers[at].start_again().unwrap();
+            wait_until_healthy(servers, &[&secret, "--insecure"]);
+        }
+    };
+    let plain = testutil::pool_with(testutil::patient(), &servers, "db");
+    under_load(&plain, || restart_all(&mut servers, &both));
+    let count = |text: &str| {
+        wait_until_healthy(&servers, &[&secret])
+            .matches(text)
+            .count()
+    };
+    wait_for("the pool is counted", || {
+        count("give all nodes and clients") > 0
+    });
+    drop(plain);
+    wait_for("all connections use TLS", || count("and has none") == 3);
+
+    let secured = testutil::pool_with(with_file(&file), &servers, "db");
+    under_load(&secured, || restart_all(&mut servers, &both[..1]));
+    assert!(!wait_until_healthy(&servers, &[&secret]).contains("without TLS"));
+    is_refused(testutil::patient(), &servers[0], "TLS only");
+}
+
+#[test]
+fn failed_verification_never_falls_back() {
+    let dir = TempDir::new().unwrap();
+    let file = write(&dir, "secret", &new_secret());
+    let server = start(Kind::Dq, options(1, &file).with(&["--insecure"]));
+    let mut status = dq_server(["status", "--insecure", "--server", server.address()]);
+    testutil::retry(TIMEOUT, || {
+        status.outcome().0.then_some(()).ok_or("no leader")
+    });
+    status
+        .env("DQ_SECRET", new_secret())
+        .fails_with("a different secret");
+}
+
+#[test]
+fn rotation_needs_no_restart_and_ends_the_old_connections() {
+    let dir = TempDir::new().unwrap();
+    let (old, new) = (new_secret(), new_secret());
+    let names = ["1", "2", "3", "client"];
+    let files = names.map(|name| write(&dir, name, &old));
+    let mut servers = vec![start(Kind::Dq, options(1, &files[0]))];
+    for id in [2, 3] {
+        let joining = options(id, &files[id as usize - 1]).with(&["--join", servers[0].address()]);
+        servers.push(start(Kind::Dq, joining));
+    }
+    let client = option(&files[3]);
+    wait_until_healthy(&servers, &[&client]);
+    let admits = |secret: &str, server: &Server| {
+        Cluster::new(with_secret(secret), testutil::store([server]))
+            .describe(server.address())
+            .is_ok()
+    };
+    let left_behind = testutil::pool_with(with_secret(&old).pool_size(1), &servers, "other");
+    left_behind.run("CREATE TABLE t (n)");
+
+    under_load(
+        &testutil::pool_with(with_file(&files[3]), &servers, "db"),
+        || {
+            for (name, server) in names.iter().zip(&servers) {
+                write(&dir, name, &format!("{new}{old}"));
+                wait_for("it has the new secret", || admits(&new, server));
+                assert!(admits(&old, server));
+            }
+            left_behind.run("INSERT INTO t VALUES (1)");
+            write(&dir, "client", &new);
+            for (name, server) in names.iter().zip(&servers) {
+                write(&dir, name, &new);
+                wait_for("it has lost the old secret", || !admits(&old, server));
+            }
+            wait_until_healthy(&servers, &[&client]);
+        },
+    );
+    let logs = || servers.iter().map(Server::log).collect::<String>();
+    wait_for("the open connection is closed", || {
+        logs().contains("no longer trusted")
+    });
+}
+
+#[test]
+fn secret_appears_in_no_output_or_file() {
+    needs!("curl", "grep");
+    let dir = TempDir::new().unwrap();
+    let secret = new_secret();
+    let file = write(&dir, "secret", &secret);
+    let (secret, metrics) = (secret.trim(), free_address().unwrap());
+    let mut options = options(1, &file).with(&["--metrics", &metrics]);
+    options.environment = vec![
+        ("DQ_SECRET".into(), secret.into()),
+        ("RUST_LOG".into(), "debug".into()),
+    ];
+    let server = start(Kind::Dq, options);
+    let config = with_secret(secret);
+    testutil::pool_with(config.clone(), [&server], "db").run("CREATE TABLE t (n)");
+    let backup = dir.path().join("backup");
+    let command = |arguments: &[&str]| dq_server(arguments).env("DQ_SECRET", secret).ends().1;
+    let outputs = [
+        command(&[
+            "backup",
+            "--server",
+            server.address(),
+            backup.to_str().unwrap(),
+        ]),
+        command(&["status", "--json", "--server", server.address()]),
+        command(&["run", "--help"]),
+        dq_server(["status", "--server=a:1"])
+            .env("DQ_SECRET", format!("{secret}0"))
+            .ends()
+            .1,
+        format!("{config:?} {:?}", TlsConfig::from_secret(secret)),
+        std::process::Command::new("curl")
+            .args(["-fsS", "--noproxy", "*", &format!("{metrics}/metrics")])
+            .succeeds(),
+        fs::read_to_string(format!("/proc/{}/cmdline", server.pid().unwrap())).unwrap_or_default(),
+        server.log(),
+    ];
+    for output in outputs {
+        assert!(!output.contains(&secret[..16]), "{output}");
+    }
+    let mut grep = std::process::Command::new("grep");
+    grep.args(["-r", &secret[..16]])
+        .args([server.data_dir(), backup]);
+    assert_eq!(grep.ends().0, Some(1));
+}
+
+#[test]
+fn http_takes_an_issued_file_or_a_password_on_loopback() {
+    needs!("curl");
+    let dir = TempDir::new().unwrap();
+    let file = write(&dir, "secret", &new_secret());
+    let users = write(
+        &dir,
+        "users",
+        r#"[{"username": "ops", "password": "dummy", "perms": ["all"]}]"#,
+    );
+    let http = free_address().unwrap();
+    let arguments = ["--http", &http, "--http-auth", users.to_str().unwrap()];
+    let _server = start(Kind::Dq, options(1, &file).with(&arguments));
+    dq_server(["cert", "client", "web", "--read=app", &option(&file)])
+        .current_dir(&dir)
+        .succeeds();
+    let query = |scheme: &str, credentials: &[&str]| {
+        let mut curl = std::process::Command::new("curl");
+        curl.args(["-sS", "--noproxy", "*", "-w", " %{http_code}"])
+            .args(credentials);
+        curl.arg(format!("{scheme}://{http}/db/query?q=SELECT+6*7"))
+            .current_dir(&dir)
+            .ends()
+            .1
+    };
+    wait_for("a password", || {
+        query("http", &["-u", "ops:dummy"]).contains("[[42]]")
+    });
+    assert_contains!(
+        query("https", &["--cert", "web.pem", "--cacert", "web.pem"]),
+        "[[42]]"
+    );
+    assert_contains!(query("http", &[]), " 401");
+    assert_contains!(query("https", &["--cacert", "web.pem"]), " 401");
+}
+
+#[test]
+fn embedded_node_needs_credentials_beyond_loopback() {
+    let dir = TempDir::new().unwrap();
+    let everywhere = BindAddr::parse("0.0.0.0:0").unwrap();
+    let builder = Node::builder(dir.path())
+        .id(1)
+        .address("127.0.0.1:1")
+        .bind(everywhere);
+    let error = builder.clone().start().unwrap_err();
+    assert!(matches!(error, StartError::Unprotected(_)));
+    assert_contains!(error, "dq-server secret", "DQ_INSECURE");
+    builder
+        .tls(TlsConfig::from_secret(&new_secret()).unwrap())
+        .start()
+        .unwrap()
+        .stop()
+        .unwrap();
+}
+
+#[test]
+#[ignore = "needs root"]
+fn embedded_node_on_loopback_admits_only_its_own_user() {
+    if !nix::unistd::geteuid().is_root() {
+        return dq_blackbox::servers::skip("connecting as another user needs root");
+    }
+    for is_insecure in [false, true] {
+        let (dir, address) = (TempDir::new().unwrap(), free_address().unwrap());
+        let node = Node::builder(dir.path())
+            .id(1)
+            .address(&address)
+            .insecure(is_insecure)
+            .start()
+            .unwrap();
+        dq_server(["status", "--server", &address]).succeeds();
+        // The protocol's version, and a request for the leader.
+        let request = r"\1\0\0\0\0\0\0\0\1\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0";
+        let port = address.replace(':', "/");
+        let script =
+            format!("exec 3<>/dev/tcp/{port}; printf '{request}' >&3; dd bs=200 count=1 <&3");
+        let mut stranger = std::process::Command::new("bash");
+        stranger.args(["-c", &script]).uid(65534).current_dir("/");
+        let expected = if is_insecure {
+            &address
+        } else {
+            "only its own user"
+        };
+        wait_for(expected, || {
+            String::from_utf8_lossy(&stranger.output().unwrap().stdout).contains(expected)
+        });
+        node.stop().unwrap();
+    }
+}

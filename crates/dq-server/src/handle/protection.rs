@@ -1,0 +1,75 @@
+//! Decides who may connect to a node.
+//!
+//! ```text
+//!                   no credentials                            credentials     `insecure`
+//!   @NAME           the same user                             the same user   the same user
+//!   loopback        the same user and root (a server: all)    TLS             all
+//!   anything else   the start fails                           TLS             all
+//! ```
+
+use dq_tls::TlsConfig;
+
+use super::{NodeBuilder, StartError};
+use crate::io::net::listener::BindAddr;
+use crate::io::net::local_user::OwnUser;
+
+impl NodeBuilder {
+    /// Enables TLS on all TCP connections with clients and other nodes, with the cluster's
+    /// [secret](TlsConfig::from_secret_file) or with certificates. Abstract unix sockets stay unencrypted. TLS runs on top
+    /// of the streams that [`NodeBuilder::dialer`] opens.
+    ///
+    /// A builder that is given neither this nor [`NodeBuilder::insecure`] uses [the environment](TlsConfig::from_env). Without
+    /// credentials, a node listens only on loopback, and admits only its own user and root.
+    pub fn tls(mut self, tls: TlsConfig) -> NodeBuilder {
+        self.tls = Some(tls);
+        self
+    }
+
+    /// Lets anyone who reaches the node's port read and erase every database. Together with [`NodeBuilder::tls`], the node
+    /// accepts both kinds of connection, so that a running cluster can turn TLS on node by node.
+    pub fn insecure(mut self, on: bool) -> NodeBuilder {
+        self.insecure = Some(on);
+        self
+    }
+
+    /// Admits every user of this machine to a loopback address, as a server does.
+    #[cfg_attr(true, doc(hidden))]
+    pub fn serves_all_users(mut self) -> NodeBuilder {
+        self.serves_all_users = true;
+        self
+    }
+
+    /// Takes the credentials from the environment, unless the program has chosen. A second call changes nothing.
+    pub(super) fn settle_credentials(&mut self) -> Result<(), StartError> {
+        if self.tls.is_none() && self.insecure.is_none() && !self.is_temporary {
+            let invalid = |error: dq_tls::TlsError| StartError::Config(error.to_string());
+            self.tls = TlsConfig::from_env().map_err(invalid)?;
+            self.insecure = Some(dq_tls::is_insecure_in_env().map_err(invalid)?);
+        }
+        self.tls = (self.tls.take()).map(|tls| tls.allow_plain(self.insecure == Some(true)));
+        Ok(())
+    }
+
+    /// Checks that the node may listen here. Returns the check of the connecting user, if it needs one.
+    pub(super) fn protect(&self, bound: &BindAddr) -> Result<Option<OwnUser>, StartError> {
+        let (BindAddr::Tcp(address), None, None | Some(false)) = (bound, &self.tls, self.insecure)
+        else {
+            return Ok(None);
+        };
+        let ip = address.ip().to_canonical();
+        if !ip.is_loopback() {
+            return Err(StartError::Unprotected(format!(
+                "anyone who reaches {address} could read and erase every database"
+            )));
+        }
+        if self.serves_all_users || self.is_temporary {
+            return Ok(None);
+        }
+        OwnUser::on(ip).map(Some).map_err(|error| {
+            StartError::Unprotected(format!(
+                "any user of this machine could read and erase every database, because the kernel does not say who connects \
+                 to {address} ({error})"
+            ))
+        })
+    }
+}

@@ -1,0 +1,305 @@
+//! Certificates that are derived from a shared secret, as `proto-spec/secret.md` specifies.
+//!
+//! The secret is the seed of a CA's key, so each process can issue its own certificate, and the rest is ordinary mutual TLS.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::fs::File;
+use std::io::Read;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::sync::Arc;
+
+use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
+use rcgen::{
+    BasicConstraints, Certificate, CertificateParams, DistinguishedName, DnType, IsCa, Issuer,
+    KeyPair, KeyUsagePurpose, date_time_ymd,
+};
+use ring::hkdf::{HKDF_SHA256, Salt};
+use ring::rand::{SystemRandom, generate};
+use rustls::pki_types::PrivatePkcs8KeyDer;
+
+use crate::config::{TlsError, at};
+use crate::files::Credentials;
+
+const DIGITS: usize = 64;
+
+/// A random secret has fewer different digits with a probability of 10⁻¹².
+const DIFFERENT_DIGITS_MIN: usize = 10;
+
+/// Each one lengthens every handshake, and a rotation needs two.
+const SECRETS_MAX: usize = 4;
+
+/// Far more than secrets or an issued file need. The path may name a device.
+const FILE_BYTES_MAX: u64 = 1 << 20;
+
+/// PKCS #8 for an Ed25519 key, up to its seed (RFC 8410). ring cannot make a P-256 key from a seed.
+const KEY_PREFIX: [u8; 16] = *b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
+
+/// How the name of a derived CA begins.
+const AUTHORITY: &str = "dq secret ";
+
+/// The first DNS name of every certificate, which peers accept for any host.
+const SHARED_NAME: &str = "dq";
+
+const REMEDY: &str = "create one with `dq-server secret FILE`";
+
+/// One or more secrets. The first signs, and all are trusted.
+#[derive(Clone)]
+pub struct Secret(Vec<String>);
+
+/// What the file of `--secret-file` holds.
+pub(crate) enum Content {
+    Secret(Secret),
+    /// A certificate, its key and the CAs, in PEM.
+    Issued,
+}
+
+/// A new certificate, and what its holder needs beside it.
+struct Issued {
+    chain: Vec<Certificate>,
+    key: KeyPair,
+    trusted: Vec<Certificate>,
+}
+
+impl Secret {
+    /// Returns the text of a new secret.
+    ///
+    /// # Errors
+    /// The system has no source of random numbers.
+    pub fn generate() -> Result<String, TlsError> {
+        let random = generate::<[u8; DIGITS / 2]>(&SystemRandom::new());
+        let failed = |_| TlsError("the system gives no random numbers".to_owned());
+        Ok(hex(&random.map_err(failed)?.expose()))
+    }
+
+    /// Parses secrets that are separated by white space. Errors call them `origin`, and never quote them.
+    ///
+    /// # Errors
+    /// There is none, or one is not a random value of the right length.
+    pub fn parse(text: &str, origin: &Path) -> Result<Secret, TlsError> {
+        let mut secrets = Vec::new();
+        // `cat` leaves a byte order mark in the middle.
+        for word in text.replace('\u{feff}', " ").split_whitespace() {
+            let word = word.to_ascii_lowercase();
+            if word.len() != DIGITS || !word.bytes().all(|it| it.is_ascii_hexdigit()) {
+                let why = format!(
+                    "a secret is a line of {DIGITS} hexadecimal digits in plain text, not a password: {REMEDY}"
+                );
+                return Err(at(origin, &why));
+            }
+            // Anyone who connects gets a certificate, and can test guesses against it offline.
+            if BTreeSet::from_iter(word.bytes()).len() < DIFFERENT_DIGITS_MIN {
+                return Err(at(origin, &format!("this secret is not random: {REMEDY}")));
+            }
+            if !secrets.contains(&word) {
+                secrets.push(word);
+            }
+            if secrets.len() > SECRETS_MAX {
+                let why = format!("holds more than {SECRETS_MAX} secrets: remove the old ones");
+                return Err(at(origin, &why));
+            }
+        }
+        if secrets.is_empty() {
+            return Err(at(origin, &format!("holds no secret: {REMEDY}")));
+        }
+        Ok(Secret(secrets))
+    }
+
+    /// Reads a file of secrets.
+    ///
+    /// # Errors
+    /// The file cannot be read, is open to all users, or holds something else.
+    pub fn read(path: &Path) -> Result<Secret, TlsError> {
+        match Content::read(path)? {
+            Content::Secret(secret) => Ok(secret),
+            Content::Issued => Err(at(path, &"holds a certificate, not the cluster's secret")),
+        }
+    }
+
+    /// Returns a certificate with these parameters, its key and the CAs, as one text in PEM.
+    ///
+    /// # Errors
+    /// The parameters are invalid.
+    pub fn issue(&self, params: &CertificateParams) -> Result<String, TlsError> {
+        let Issued {
+            chain,
+            key,
+            trusted,
+        } = self.sign(params).map_err(cannot_sign)?;
+        let certificates = chain.iter().chain(&trusted).map(Certificate::pem);
+        Ok(certificates.chain([key.serialize_pem()]).collect())
+    }
+
+    /// Returns the credentials of a process that holds the secret, and so may do everything. Clients such as curl check `hosts`.
+    pub(crate) fn credentials(&self, hosts: &[String]) -> Result<Credentials, TlsError> {
+        let names = [&[SHARED_NAME.to_owned()], hosts].concat();
+        let mut params = timeless(
+            CertificateParams::new(names).map_err(cannot_sign)?,
+            "secret",
+        );
+        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+        params.extended_key_usages = vec![ServerAuth, ClientAuth];
+        let Issued {
+            chain,
+            key,
+            trusted,
+        } = self.sign(&params).map_err(cannot_sign)?;
+        Ok(Credentials {
+            chain: chain.into_iter().map(Into::into).collect(),
+            key: Arc::new(PrivatePkcs8KeyDer::from(key.serialize_der()).into()),
+            trusted: trusted.into_iter().map(Into::into).collect(),
+        })
+    }
+
+    fn sign(&self, params: &CertificateParams) -> Result<Issued, rcgen::Error> {
+        let (own, own_key) = authority(&self.0[0])?;
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
+        let mut chain = vec![params.signed_by(&key, &Issuer::from_params(&own, &own_key))?];
+        let mut trusted = vec![own.self_signed(&own_key)?];
+        for secret in &self.0[1..] {
+            // This gets us accepted by those who have only the older secret.
+            let (older, older_key) = authority(secret)?;
+            chain.push(own.signed_by(&own_key, &Issuer::from_params(&older, &older_key))?);
+            trusted.push(older.self_signed(&older_key)?);
+        }
+        Ok(Issued {
+            chain,
+            key,
+            trusted,
+        })
+    }
+}
+
+impl Content {
+    pub(crate) fn read(path: &Path) -> Result<Content, TlsError> {
+        let failed = |error| at(path, &error);
+        let file = File::open(path).map_err(failed)?;
+        let mut bytes = Vec::new();
+        (&file)
+            .take(FILE_BYTES_MAX)
+            .read_to_end(&mut bytes)
+            .map_err(failed)?;
+        if file.metadata().map_err(failed)?.mode() & 0o006 != 0 {
+            let why = format!(
+                "all users have access to it: run `chmod o= {}`",
+                path.display()
+            );
+            return Err(at(path, &why));
+        }
+        let text = String::from_utf8_lossy(&bytes);
+        if text.contains("-----BEGIN ") {
+            return Ok(Content::Issued);
+        }
+        Secret::parse(&text, path).map(Content::Secret)
+    }
+}
+
+impl fmt::Debug for Secret {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Secret").finish_non_exhaustive()
+    }
+}
+
+/// Returns whether a certificate's issuer says that it is derived from a secret.
+pub(crate) fn is_from_secret(certificate: &[u8]) -> bool {
+    crate::peer::parse(certificate).is_some_and(|it| {
+        let mut names = it.issuer().iter_common_name();
+        names.any(|name| name.as_slice().starts_with(AUTHORITY.as_bytes()))
+    })
+}
+
+/// Ed25519 signatures are deterministic, so every machine gets the same certificate from these.
+fn authority(secret: &str) -> Result<(CertificateParams, KeyPair), rcgen::Error> {
+    let key = KeyPair::try_from([&KEY_PREFIX[..], &derive(secret, "authority")].concat())?;
+    let name = format!("{AUTHORITY}{}", hex(&derive(secret, "name")[..4]));
+    let mut params = timeless(CertificateParams::default(), &name);
+    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
+    Ok((params, key))
+}
+
+fn derive(secret: &str, purpose: &str) -> [u8; 32] {
+    let key = Salt::new(HKDF_SHA256, b"dq secret 1").extract(secret.as_bytes());
+    let (purpose, mut bytes) = ([purpose.as_bytes()], [0; 32]);
+    let filled = key
+        .expand(&purpose, HKDF_SHA256)
+        .and_then(|it| it.fill(&mut bytes));
+    filled.expect("this is the length of the hash");
+    bytes
+}
+
+/// Whoever has the secret can issue another certificate, so dates would only add a dependence on clocks.
+fn timeless(mut params: CertificateParams, name: &str) -> CertificateParams {
+    params.distinguished_name = DistinguishedName::new();
+    params.distinguished_name.push(DnType::CommonName, name);
+    (params.not_before, params.not_after) = (date_time_ymd(1970, 1, 1), date_time_ymd(9999, 1, 1));
+    params.use_authority_key_identifier_extension = true;
+    params
+}
+
+fn cannot_sign(error: rcgen::Error) -> TlsError {
+    TlsError(format!(
+        "cannot issue a certificate from the secret: {error}"
+    ))
+}
+
+fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(text: &str) -> Result<Vec<String>, String> {
+        let secret = Secret::parse(text, Path::new("FILE"));
+        secret.map(|it| it.0).map_err(|error| error.0)
+    }
+
+    #[test]
+    fn spelling_of_a_file_does_not_change_its_secrets() {
+        let both = [(); 2].map(|()| Secret::generate().unwrap());
+        let [new, old] = &both;
+        for text in [
+            format!("{new}\n{old}\n"),
+            format!("\u{feff}{new}\r\n\r\n\u{feff}{old}"),
+            format!(" {} {old}\t{new}", new.to_uppercase()),
+        ] {
+            assert_eq!(parse(&text).unwrap(), both);
+        }
+    }
+
+    #[test]
+    fn weak_values_are_refused_without_being_quoted() {
+        let good = Secret::generate().unwrap();
+        let many = [(); SECRETS_MAX + 1].map(|()| Secret::generate().unwrap());
+        for (text, why) in [
+            ("hunter2".to_owned(), "not a password"),
+            (good[1..].to_owned(), "not a password"),
+            (format!("{good}0"), "not a password"),
+            (format!("{good}\n{}", &good[..40]), "not a password"),
+            ("deadbeef".repeat(8), "not random"),
+            (many.join("\n"), "more than"),
+            (" \n".repeat(4), "no secret"),
+        ] {
+            let error = parse(&text).unwrap_err();
+            assert!(
+                error.contains(why) && !error.contains(&text[..7]),
+                "{error}"
+            );
+        }
+    }
+
+    /// A change would split every cluster at its upgrade. The input is no valid secret.
+    #[test]
+    fn derivation_matches_the_specification() {
+        let (params, key) = authority(&"0".repeat(DIGITS)).unwrap();
+        let name = params.distinguished_name.get(&DnType::CommonName);
+        assert_eq!(name, Some(&"dq secret a362cb3f".into()));
+        assert_eq!(
+            hex(&key.public_key_raw()[..16]),
+            "1380cc878d730e17b76bb8ef2c5134f4"
+        );
+    }
+}
