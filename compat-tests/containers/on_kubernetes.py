@@ -34,6 +34,10 @@ def lose_cluster(box: Sandbox, name: str) -> None:
 def scaling(box: Sandbox) -> None:
     """From 3 pods to 5 and back, and a lost claim, under load."""
     box.paste("Install the chart")
+    stranger = "kubectl run stranger -i --rm --restart Never -l dq-client=true --image"
+    read = "sql --server dq-0.dq:9000 --database notes 'SELECT 1'"
+    image = box.pods()["dq-0"]["spec"]["containers"][0]["image"]
+    assert "with TLS only" in box.run(f"{stranger} {image} -- {read} 2>&1 || true")
     load, before = Load(box), box.incarnations()
     box.paste("Scale", 0)
     members = box.members(5)
@@ -71,7 +75,9 @@ def http(box: Sandbox) -> None:
 
     box.paste("Serve HTTP")
     service = box.run("kubectl get service dq-http -o jsonpath={.spec.clusterIP}")
-    query = f"curl -fsS --resolve dq-http:4001:{service} 'http://dq-http:4001/db/query?db=copy&q=SELECT+title+FROM+book'"
+    pem = box.directory / "web.pem"
+    curl = f"curl -fsS --cert {pem} --cacert {pem} --resolve dq-http:4001:{service}"
+    query = f"{curl} 'https://dq-http:4001/db/query?db=copy&q=SELECT+title+FROM+book'"
     wait_for("the Service responds", lambda: "Emma" in WORKERS["worker1"].run(query))
 
     def holder(starts: int) -> str:
@@ -85,11 +91,11 @@ def http(box: Sandbox) -> None:
 
 def certificates(box: Sandbox) -> None:
     """TLS from a Secret, which is renewed under load."""
-    box.paste("Turn on TLS", 0)
+    box.paste("Use certificates", 0)
     box.members()
-    box.run("dq-server cert client app")
+    box.run("dq-server cert client app --write notes")
     load, before = Load(box, ("client",), tls="app"), box.incarnations()
-    box.paste("Turn on TLS", 1)
+    box.paste("Use certificates", 1)
     renewed = box.run("openssl x509 -in renewed.crt")
     for name, pod in box.pods().items():
         connect = f"openssl s_client -connect {pod['status']['podIP']}:9000 -cert app.crt -key app.key"
@@ -142,7 +148,8 @@ def embedded(box: Sandbox) -> None:
     pods = box.pods("notes").items()
     hosts = "".join(f"{pod['status']['podIP']} {name}.notes.{box.namespace}.svc\n" for name, pod in pods)
     box.run("cat >>/etc/hosts", hosts)
-    follow = f"dq-server backup --follow --server notes-0.notes.{box.namespace}.svc:9000 {path}"
+    secret = "DQ_SECRET=$(kubectl get secret notes-secret -o jsonpath={.data.secret} | base64 -d)"
+    follow = f"{secret} dq-server backup --follow --server notes-0.notes.{box.namespace}.svc:9000 {path}"
     complete = f"for _ in $(seq 120); do dq-server list-backups {path} | grep -w complete && break; sleep 1; done"
     box.run(f"{follow} & {complete}; kill $!; wait $!; chown -R 65532 {path}")
 
@@ -155,7 +162,7 @@ def embedded(box: Sandbox) -> None:
 
 
 def upgrade(box: Sandbox) -> None:
-    """Today's manifest over that of 0.9.0. Before and after, all pods get new addresses at once."""
+    """Today's manifest over that of 0.9.0, which closes the cluster. Before and after, all pods get new addresses at once."""
 
     def replace_all_pods(release: str) -> None:
         old = box.uids()
@@ -170,12 +177,17 @@ def upgrade(box: Sandbox) -> None:
     manifest = (HERE / "kubernetes-0.9.0.yaml").read_text().replace(f"{REGISTRY}/dq:0.9.0", PREVIOUS)
     box.run("kubectl apply -f -; kubectl rollout status statefulset/dq", manifest)
     ids = {pod: member.id for pod, member in box.members().items()}
-    load = Load(box)
+    load = Load(box, plain=True)
     replace_all_pods("the previous release")
+    box.run("kubectl set env statefulset/dq DQ_INSECURE=true; kubectl rollout status statefulset/dq")
     before = box.incarnations()
     box.paste("Without Helm")
     assert_replaced(before, box.incarnations())
     load.check("the upgrade")
+    load.stop()
+    load = Load(box)
+    box.run("kubectl set env statefulset/dq DQ_INSECURE-; kubectl rollout status statefulset/dq")
+    load.check("closing the cluster")
     replace_all_pods("this release")
 
 

@@ -44,8 +44,8 @@ fn write(name: &str, store: impl Fn(&str) -> Result<()>) {
 
 fn connect(addresses: &str) -> Result<Pool> {
     let mut config = Config::new();
-    if let [Ok(cert), Ok(key), Ok(ca)] = ["DQ_TLS_CERT", "DQ_TLS_KEY", "DQ_TLS_CA"].map(env::var) {
-        config = config.tls(TlsConfig::from_pem(cert, key, ca)?);
+    if let Some(tls) = TlsConfig::from_env()? {
+        config = config.tls(tls);
     }
     Ok(config.connect_lazy(MemStore::new(addresses.split(',')), "notes"))
 }

@@ -45,7 +45,7 @@ OLD_UNIT = "[Service]\nUser=git\nExecStart=gitea web --config /etc/gitea/app.ini
 # The examples for HAProxy and keepalived already have the addresses of the page.
 EDITOR = """#!/bin/sh -e
 case $1 in
-    *.toml) sed -i -E 's/^#address.*/address = "{address}:9000"/; s/^#(peers|tls-)/\\1/' "$1" ;;
+    *.toml) sed -i -E 's/^#address.*/address = "{address}:9000"/; s/^#(peers|tls-)/\\1/; /^secret-file/d' "$1" ;;
     *override.conf*) cp /root/settings "$1" ;;
     *) test -s "$1" ;;
 esac

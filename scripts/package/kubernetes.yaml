@@ -1,11 +1,12 @@
 # A three-node cluster for those who do not use Helm. Set `image` below to your copy of dq's image. Then, in any namespace:
 #
+#   dq-server secret | kubectl create secret generic dq-secret --from-file secret=/dev/stdin
 #   kubectl apply -f scripts/package/kubernetes.yaml
 #   kubectl rollout status statefulset/dq
 #   kubectl exec dq-0 -- dq-server status --wait 60
 #
 # docs/CONTAINERS.md explains the rest. scripts/render-manifest writes this file from the chart, so make lasting changes there.
-# Without TLS, any pod that can reach port 9000 can read and erase every database. Not every network plugin enforces this.
+# A second barrier, besides the credentials. Not every network plugin enforces it.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -100,6 +101,7 @@ spec:
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
             # For commands such as `dq-server status`.
             - {name: DQ_SERVER, value: "dq.$(NAMESPACE).svc:9000"}
+            - {name: DQ_SECRET_FILE, value: /etc/dq/secret/secret}
             - name: POD
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             - {name: DQ_ADDRESS, value: "$(POD).dq.$(NAMESPACE).svc:9000"}
@@ -142,8 +144,12 @@ spec:
           volumeMounts:
             - {name: data, mountPath: /data}
             - {name: tmp, mountPath: /tmp}
+            - {name: secret, mountPath: /etc/dq/secret, readOnly: true}
       volumes:
         - {name: tmp, emptyDir: {}}
+        - name: secret
+          # 0440, with the group in fsGroup. dq refuses a secret that all users can read.
+          secret: {secretName: "dq-secret", defaultMode: 288}
   volumeClaimTemplates:
     - metadata: {name: data}
       spec:

@@ -83,12 +83,16 @@ install -d -o dq -m 700 /var/lib/dq
 DQ_ADDRESS=127.0.0.1:9101 setpriv --reuid dq --regid dq --clear-groups \
     dq-server run --config /etc/dq/dq-server.toml &
 server=$!
+test "$(stat -c %U:%G:%a /etc/dq/secret)" = root:dq:640
+export DQ_SECRET_FILE=/etc/dq/secret
 test "$(dq-server sql --server 127.0.0.1:9101 --database d -c "SELECT 6 * 7")" = 42
 test -e /var/lib/dq/metadata1
 DQ_SERVER=127.0.0.1:9101 sqlite3 :memory: ".load /usr/lib/dq/libdq_sqlite" ".open file:d?vfs=dq" "CREATE TABLE t AS SELECT 7"
 test "$(dq-server sql --server 127.0.0.1:9101 --database d -c "SELECT * FROM t")" = 7
 test "$(setpriv --reuid dq --regid dq --clear-groups \
     dq-server exec --server 127.0.0.1:9101 --preload /tmp/stubs -- sqlite3 /tmp/stubs/d "SELECT * FROM t")" = 7
+unset DQ_SECRET_FILE
+dq-server sql --server 127.0.0.1:9101 --database d -c "SELECT 1" 2>&1 | grep -q -- --secret-file
 kill "$server"
 wait "$server"
 zcat /usr/share/man/man1/dq-server-run.1.gz | grep -q DQ_BUSY_TIMEOUT_MS

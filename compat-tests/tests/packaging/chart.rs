@@ -13,11 +13,11 @@ const MANIFEST: &str = include_str!("../../../scripts/package/kubernetes.yaml");
 const VALUES: [&str; 6] = [
     "replicas=1,networkPolicy=false,antiAffinity=required,storage.className=fast,listen=[::],serviceAccountName=dq,\
      image.pullSecrets={pull},nodeSelector.disk=ssd,tolerations[0].key=db,podAnnotations.a=b,env[0].name=DQ_READS,env[0].value=lease",
-    "tls.enabled=true,tls.secretName=own,http.enabled=true,http.usersSecretName=users,backup.claimName=backups,restore.enabled=true",
+    "tls.enabled=true,tls.secretName=own,tls.caSecretName=bundle,http.enabled=true,http.usersSecretName=users,backup.claimName=backups,restore.enabled=true",
     "tls.enabled=true,tls.certManager.issuerRef.name=ca,http.enabled=true,http.names={db.example},metrics.podMonitor=true,metrics.alerts=true",
-    "http.enabled=true,http.anonymousSql=true,backup.url=s3://bucket/dq,backup.secretName=s3,backup.compress=true,backup.encryptTo={a,b},\
+    "insecure=true,http.enabled=true,http.anonymousSql=true,backup.url=s3://bucket/dq,backup.secretName=s3,backup.compress=true,backup.encryptTo={a,b},\
      restore.enabled=true,restore.at=2026-12-29T14:03:07Z,restore.identitySecretName=key",
-    "http.enabled=true,http.usersSecretName=users,http.passwordsWithoutTls=true,replicas=7,probes.readiness=/readyz",
+    "secretName=own,http.enabled=true,http.usersSecretName=users,http.passwordsWithoutTls=true,replicas=7,probes.readiness=/readyz",
     "embedded.enabled=true,embedded.command={/service},embedded.backsUp=true,backup.claimName=backups,metrics.podMonitor=true",
 ];
 
@@ -84,7 +84,14 @@ fn rendered_objects_match_the_kubernetes_schemas() {
         .args(["-c", VALIDATE, MANIFEST])
         .args(VALUES.map(render));
     let kinds = python.current_dir(REPOSITORY).succeeds();
-    assert_contains!(kinds, "StatefulSet", "Job", "Certificate", "PrometheusRule");
+    assert_contains!(
+        kinds,
+        "StatefulSet",
+        "Secret",
+        "Job",
+        "Certificate",
+        "PrometheusRule"
+    );
 }
 
 /// Prints what an update must keep: the objects' names, the immutable fields, the members' addresses and the data's place.
@@ -128,12 +135,21 @@ fn variables_of_the_chart_are_options_of_the_server() {
 }
 
 #[test]
+fn generated_secret_is_random_and_cannot_be_replaced() {
+    needs!("helm");
+    let [one, other] = [(); 2].map(|()| render("replicas=3"));
+    assert_ne!(one, other);
+    assert_contains!(one, "\nimmutable: true\n", "DQ_SECRET_FILE");
+    assert!(!MANIFEST.contains("kind: Secret") && !one.contains("DQ_INSECURE"));
+}
+
+#[test]
 fn scaling_changes_no_pod() {
     needs!("helm");
     for replicas in ["0", "5"] {
-        let scaled = render(&format!("replicas={replicas}"));
+        let scaled = render(&format!("secretName=a,replicas={replicas}"));
         let scaled = scaled.replace(&format!("replicas: {replicas}"), "replicas: 3");
-        assert_eq!(scaled, render("replicas=3"));
+        assert_eq!(scaled, render("secretName=a,replicas=3"));
     }
 }
 
@@ -157,7 +173,8 @@ fn values_that_cannot_work_are_refused_with_the_reason() {
         backup.claimName=a,embedded.enabled=true: makes its own backups
         embedded.enabled=true,http.usersSecretName=a: not for an embedded service
         http.anonymousSql=true: set http.enabled
-        http.enabled=true,http.usersSecretName=a: could read the passwords
+        http.enabled=true,http.anonymousSql=true: set insecure
+        tls.enabled=true,tls.secretName=a,secretName=b: replace the secret
         http.enabled=true,http.anonymousSql=true,tls.enabled=true,tls.secretName=a: no client is anonymous
         http.enabled=true,http.port=9100: is taken
         replicas=7: spares

@@ -29,11 +29,19 @@ env: []
 # The address that the pods listen on. With IPv6, use "[::]".
 listen: 0.0.0.0
 
-# Mutual TLS between the nodes, and for their clients. It needs exactly one of the two sources.
+# A Secret with the cluster's secret under the key `secret`. Default: the chart generates the Secret NAME-secret, which cannot
+# change. Name your own for a rotation, and with `helm template` or Argo CD, which would draw a new value each time.
+secretName: ""
+# Also admit connections without credentials. A cluster that has none yet needs this for one upgrade.
+insecure: false
+
+# Certificates in place of the secret. They need exactly one of the two sources.
 tls:
   enabled: false
   # A Secret with a node's certificate, under the keys tls.crt, tls.key and ca.crt. All pods share it.
   secretName: ""
+  # A Secret whose ca.crt replaces that of the certificate's Secret, such as a bundle from trust-manager.
+  caSecretName: ""
   certManager:
     # An issuer that signs for this cluster only, such as {name: dq-ca, kind: Issuer}. Its Secrets must include ca.crt.
     issuerRef: {}
@@ -67,10 +75,11 @@ http:
   port: 4001
   serviceType: ClusterIP
   # The rest is for dq's servers only.
-  # Accept SQL from clients that have neither a certificate nor a password.
+  # Accept SQL from clients that have neither a certificate nor a password. It needs `insecure`.
   anonymousSql: false
-  # A Secret with the file for --http-auth, under the key users.json. It needs TLS, or `passwordsWithoutTls`.
+  # A Secret with the file for --http-auth, under the key users.json.
   usersSecretName: ""
+  # Accept them over plain HTTP too, as from an Ingress that ends TLS. It has no effect with `tls`.
   passwordsWithoutTls: false
   # Host names that lead to the Service, besides its own. Without TLS, a node refuses requests for any other name.
   names: []

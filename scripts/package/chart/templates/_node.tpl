@@ -22,18 +22,14 @@
 {{- if include "dq.hasHttp" . }}
 - {name: DQ_HTTP, value: "{{ .Values.listen }}:{{ .Values.http.port }}"}
 {{- if not .Values.embedded.enabled }}
-{{- $names := list }}
-{{- range list "" ".$(NAMESPACE)" ".$(NAMESPACE).svc" ".$(NAMESPACE).svc.cluster.local" }}
-  {{- $names = append $names (printf "%s-http%s" $name .) }}
-{{- end }}
-- {name: DQ_HTTP_NAME, value: {{ concat $names .Values.http.names | join "," | quote }}}
+- {name: DQ_HTTP_NAME, value: {{ include "dq.httpNames" (dict "root" . "namespace" "$(NAMESPACE)") | quote }}}
 {{- end }}
 {{- if .Values.http.anonymousSql }}
 - {name: DQ_HTTP_SQL, value: "on"}
 {{- end }}
 {{- if .Values.http.usersSecretName }}
 - {name: DQ_HTTP_AUTH, value: /etc/dq/users/users.json}
-{{- if not .Values.tls.enabled }}
+{{- if .Values.http.passwordsWithoutTls }}
 - {name: DQ_HTTP_AUTH_WITHOUT_TLS, value: "true"}
 {{- end }}
 {{- end }}

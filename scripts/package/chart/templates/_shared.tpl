@@ -20,6 +20,15 @@
 {{ if .Values.tls.enabled }}{{ .Values.tls.secretName | default (printf "%s-tls" .Release.Name) }}{{ end }}
 {{- end }}
 
+{{/* The names by which clients reach the Service for HTTP, separated by commas, in the namespace that is given with the context. */}}
+{{- define "dq.httpNames" -}}
+{{- $names := list }}
+{{- range list "" ".NS" ".NS.svc" ".NS.svc.cluster.local" }}
+  {{- $names = append $names (printf "%s-http%s" $.root.Release.Name (replace "NS" $.namespace .)) }}
+{{- end }}
+{{- concat $names .root.Values.http.names | join "," }}
+{{- end }}
+
 {{/* An embedded service has one port for its own routes, the probes and the metrics. */}}
 {{- define "dq.metricsPort" -}}
 {{ if .Values.embedded.enabled }}http{{ else }}metrics{{ end }}
@@ -72,7 +81,12 @@ envFrom:
 {{- if .Values.tls.enabled }}
 - {name: DQ_TLS_CERT, value: /etc/dq/tls/tls.crt}
 - {name: DQ_TLS_KEY, value: /etc/dq/tls/tls.key}
-- {name: DQ_TLS_CA, value: /etc/dq/tls/ca.crt}
+- {name: DQ_TLS_CA, value: /etc/dq/{{ if .Values.tls.caSecretName }}ca{{ else }}tls{{ end }}/ca.crt}
+{{- else }}
+- {name: DQ_SECRET_FILE, value: /etc/dq/secret/secret}
+{{- end }}
+{{- if .Values.insecure }}
+- {name: DQ_INSECURE, value: "true"}
 {{- end }}
 {{- end }}
 
@@ -80,6 +94,11 @@ envFrom:
 - {name: tmp, mountPath: /tmp}
 {{- if .Values.tls.enabled }}
 - {name: tls, mountPath: /etc/dq/tls, readOnly: true}
+{{- else }}
+- {name: secret, mountPath: /etc/dq/secret, readOnly: true}
+{{- end }}
+{{- if .Values.tls.caSecretName }}
+- {name: ca, mountPath: /etc/dq/ca, readOnly: true}
 {{- end }}
 {{- if .Values.backup.claimName }}
 - {name: backup, mountPath: /backup}
@@ -90,6 +109,14 @@ envFrom:
 - {name: tmp, emptyDir: {}}
 {{- with include "dq.tlsSecret" . }}
 - name: tls
+  secret: {secretName: {{ quote . }}}
+{{- else }}
+- name: secret
+  # 0440, with the group in fsGroup. dq refuses a secret that all users can read.
+  secret: {secretName: {{ .Values.secretName | default (printf "%s-secret" .Release.Name) | quote }}, defaultMode: 288}
+{{- end }}
+{{- with .Values.tls.caSecretName }}
+- name: ca
   secret: {secretName: {{ quote . }}}
 {{- end }}
 {{- with .Values.backup.claimName }}

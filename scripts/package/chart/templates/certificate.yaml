@@ -15,9 +15,7 @@ spec:
     - dq
     - "*.{{ $.Release.Name }}.{{ $.Release.Namespace }}.svc"
     {{- if $.Values.http.enabled }}
-    - {{ $.Release.Name }}-http
-    - {{ $.Release.Name }}-http.{{ $.Release.Namespace }}.svc
-    {{- range $.Values.http.names }}
+    {{- range include "dq.httpNames" (dict "root" $ "namespace" $.Release.Namespace) | splitList "," }}
     - {{ quote . }}
     {{- end }}
     {{- end }}

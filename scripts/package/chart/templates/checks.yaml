@@ -9,10 +9,18 @@
   {{- fail "TLS has no source of certificates: set tls.secretName or tls.certManager.issuerRef" }}
 {{- else if and .tls.secretName $issuer }}
   {{- fail "TLS has two sources of certificates: set only one of tls.secretName and tls.certManager.issuerRef" }}
-{{- else if and (not .tls.enabled) (or .tls.secretName $issuer) }}
+{{- else if and (not .tls.enabled) (or .tls.secretName .tls.caSecretName $issuer) }}
   {{- fail "the certificates would not be used: set tls.enabled" }}
 {{- else if and $issuer (not $issuer.name) }}
   {{- fail "tls.certManager.issuerRef needs the issuer's name" }}
+{{- else if and .tls.enabled .secretName }}
+  {{- fail "the certificates replace the secret: set only one of tls.enabled and secretName" }}
+{{- end }}
+
+{{- /* A pod with credentials could not reach the pods that are still running without. */}}
+{{- $running := lookup "apps/v1" "StatefulSet" $.Release.Namespace $.Release.Name }}
+{{- if and $running $running.spec.replicas (not .insecure) (not (regexMatch "DQ_(SECRET|TLS_CERT)" (toJson $running.spec.template))) }}
+  {{- fail "the running cluster has no credentials: upgrade with insecure=true, give the applications the Secret, and then upgrade with insecure=false" }}
 {{- end }}
 
 {{- $location := include "dq.backupLocation" $ }}
@@ -39,10 +47,10 @@
   {{- end }}
 {{- else if and $hasServerOptions (not .http.enabled) }}
   {{- fail "HTTP is off, so its settings would not be used: set http.enabled" }}
-{{- else if and .http.usersSecretName (not (or .tls.enabled .http.passwordsWithoutTls)) }}
-  {{- fail "the network could read the passwords: set tls.enabled or http.passwordsWithoutTls" }}
 {{- else if and .http.anonymousSql (or .tls.enabled .http.usersSecretName) }}
   {{- fail "with TLS or passwords, no client is anonymous: leave out http.anonymousSql" }}
+{{- else if and .http.anonymousSql (not .insecure) }}
+  {{- fail "http.anonymousSql opens every database to whoever reaches the Service: set insecure too" }}
 {{- end }}
 {{- if and (include "dq.hasHttp" $) (has (int .http.port) (ternary (list 9000) (list 9000 9100) .embedded.enabled)) }}
   {{- fail "http.port is taken: the nodes use 9000, and a server's metrics 9100" }}

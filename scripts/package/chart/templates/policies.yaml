@@ -9,9 +9,9 @@ spec:
     matchLabels: {{ include "dq.labels" . }}
 {{- if .Values.networkPolicy }}
 {{- /* A server's HTTP port is open to all pods only if it authenticates its clients. */}}
-{{- $isHttpOpen := or .Values.embedded.enabled .Values.tls.enabled .Values.http.usersSecretName }}
+{{- $isHttpOpen := or .Values.embedded.enabled .Values.http.usersSecretName (not .Values.insecure) }}
 ---
-# Without TLS, any pod that can reach port 9000 can read and erase every database. Not every network plugin enforces this.
+# A second barrier, besides the credentials. Not every network plugin enforces it.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
