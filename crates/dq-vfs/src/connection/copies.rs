@@ -120,10 +120,8 @@ mod tests {
         assert_eq!(copies.lend(&content(0), None, |_| false), None);
         for (seed, address) in lent.iter().enumerate().step_by(2) {
             // SAFETY: it is still lent.
-            assert_eq!(
-                unsafe { address.cast::<[u8; PAGE_SIZE]>().read() },
-                content(seed)
-            );
+            let found = unsafe { address.cast::<[u8; PAGE_SIZE]>().read() };
+            assert_eq!(found, content(seed));
         }
         lent.iter().for_each(|it| copies.take_back(it.as_ptr()));
         assert_eq!((copies.lent.len(), copies.spare.len()), (0, SPARE_MAX));

@@ -696,7 +696,7 @@ impl Connection {
         let (true, Some(pin), Ok(page_no)) = (is_page, &self.pin, number.map(PageNo)) else {
             return Ok(None);
         };
-        let Some(page) = pin.unread_page(page_no) else {
+        let Some((page, hash)) = pin.unread_page_and_hash(page_no) else {
             return Ok(None);
         };
         if refuses(page) {
@@ -707,9 +707,7 @@ impl Connection {
             let next = (last.0 == page_no.0 - 1).then(|| PageNo(page_no.0.wrapping_add(1)));
             let next = next.and_then(|it| pin.unread_page(it)).map(Page::address);
             // A spilled page is verified by being read.
-            let is_intact = |copy: &_| {
-                page.is_spilled() || matches(page_no, Some(copy), pin.page_hash(page_no))
-            };
+            let is_intact = |copy: &_| page.is_spilled() || matches(page_no, Some(copy), hash);
             (page.try_bytes(true)).and_then(|content| self.copies.lend(content, next, is_intact))
         } else {
             Some(page.address())

@@ -292,9 +292,14 @@ impl Version {
 
     /// Like [`Version::page`], but neither reads nor checks the page.
     pub(crate) fn unread_page(&self, page_no: PageNo) -> Option<&Page> {
+        Some(self.unread_page_and_hash(page_no)?.0)
+    }
+
+    #[inline]
+    pub(crate) fn unread_page_and_hash(&self, page_no: PageNo) -> Option<(&Page, u64)> {
         match self.entry(page_no) {
-            Some((page, _)) => Some(page),
-            None if (1..=self.page_count).contains(&page_no.0) => Some(zero_page()),
+            Some((page, hash)) => Some((page, *hash)),
+            None if (1..=self.page_count).contains(&page_no.0) => Some((zero_page(), 0)),
             None => None,
         }
     }
