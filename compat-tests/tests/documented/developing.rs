@@ -120,6 +120,7 @@ const BENCHMARKS: &[Step] = &[
     documented("scripts/bench volume")
         .after("--rounds 1 --duration 0.05 --database 1 --large 1 --small 10 --sizes 1")
         .prints(TABLE),
+    documented("scripts/bench tls").after("--rounds 1 --duration 0.1").prints(TABLE),
     documented("scripts/bench peers")
         .after("--rounds 1 --duration 0.1")
         .prints(TABLE),

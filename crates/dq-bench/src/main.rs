@@ -23,6 +23,7 @@ mod preload;
 mod proxy;
 mod rounds;
 mod stability;
+mod tls;
 mod volume;
 
 use std::io;
@@ -71,6 +72,8 @@ enum What {
     Amplification(amplification::Options),
     /// Measures a volume beside a plain directory and the mount, with 1 ms between the machines. Needs root.
     Volume(volume::Options),
+    /// Measures a cluster with a secret beside one without TLS.
+    Tls(tls::Options),
 }
 
 /// The comparison's subjects, duration and output.
@@ -142,6 +145,7 @@ fn main() -> ExitCode {
         Some(What::Peers(options)) => peers::run(options),
         Some(What::Network(options)) => network::run(options),
         Some(What::Amplification(options)) => amplification::run(options),
+        Some(What::Tls(options)) => tls::run(options),
         Some(What::Volume(options)) => volume::run(options),
     };
     match done {
