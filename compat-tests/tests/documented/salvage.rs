@@ -107,7 +107,9 @@ fn damage(site: &Site, pages: &str, is_cleared: bool) {
     for number in site.aside(&find, "\n").lines() {
         let number: usize = number.parse().expect("a number");
         let page = &intact[(number - 1) * PAGE..][..PAGE];
-        for slot in stored.chunks_mut(PAGE).filter(|slot| *slot == page) {
+        // The export has zeros in a page's unused parts.
+        let is_it = |slot: &[u8]| slot.iter().zip(page).all(|(a, b)| a == b || *b == 0);
+        for slot in stored.chunks_mut(PAGE).filter(|slot| is_it(slot)) {
             if is_cleared {
                 slot.fill(0);
             } else {

@@ -155,7 +155,7 @@ mod tests {
         let write = |end: usize| {
             let body = io::Cursor::new(message[Header::SIZE..end].to_vec());
             let content = Content::Download(Download::new(Box::new(body))?);
-            write_file(&vfs, content, &path, &Unobserved)
+            write_file(&vfs, content, &path, None, &Unobserved)
         };
         for end in [8, 20, 5000, message.len() - wal.len(), message.len() - 1] {
             assert!(write(end).is_err() && !path.exists(), "{end}");

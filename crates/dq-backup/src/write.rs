@@ -33,6 +33,9 @@ const SYNC_INTERVAL: usize = 16 << 20;
 pub(crate) const JOURNAL_MODE_AT: usize = 18;
 pub(crate) const ROLLBACK_JOURNAL: [u8; 2] = [1, 1];
 
+/// Erases deleted values from an intact file. Backups that changes are applied to need their pages as they are.
+type Scrub = Option<fn(&Path) -> Result<()>>;
+
 /// A database to write.
 pub enum Content {
     /// One whose damaged pages are written as they are.
@@ -98,6 +101,7 @@ impl BackupDir {
         vfs: &Arc<Vfs>,
         name: &[u8],
         content: impl Into<Content>,
+        scrub: Scrub,
         task: &dyn Task,
     ) -> Result<Written> {
         let path = self.path_for(name)?;
@@ -107,6 +111,7 @@ impl BackupDir {
             content.into(),
             &self.path().join(UNFINISHED),
             &path,
+            scrub,
             task,
         )?;
         self.record(name, &path)?;
@@ -207,9 +212,10 @@ pub fn write_file(
     vfs: &Arc<Vfs>,
     content: impl Into<Content>,
     path: &Path,
+    scrub: Scrub,
     task: &dyn Task,
 ) -> Result<Written> {
-    write_through(vfs, content.into(), &unfinished(path), path, task)
+    write_through(vfs, content.into(), &unfinished(path), path, scrub, task)
 }
 
 /// Writes a database under a temporary path, and renames it once it is complete.
@@ -218,6 +224,7 @@ fn write_through(
     content: Content,
     unfinished: &Path,
     path: &Path,
+    scrub: Scrub,
     task: &dyn Task,
 ) -> Result<Written> {
     let file = create_private(unfinished).map_err(|error| create_error(unfinished, &error))?;
@@ -231,6 +238,10 @@ fn write_through(
             drop(file);
             task.set_phase("checking");
             let checked = SqliteFile::open(vfs, unfinished).and_then(|mut file| file.check());
+            // A repair or a salvage needs the file as it is.
+            if let Some(scrub) = scrub.filter(|_| checked.is_ok() && damaged.is_empty()) {
+                scrub(unfinished).map_err(|error| format!("{}: {error}", path.display()))?;
+            }
             rename(unfinished, path)?;
             Ok(Written {
                 bytes,
@@ -353,7 +364,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         let (path, vfs) = (dir.path().join("all"), Vfs::register().expect("registered"));
         let mut directory = BackupDir::create(&path).expect("created");
-        let written = directory.write(&vfs, b"read", &Version::empty(1), &Unobserved);
+        let written = directory.write(&vfs, b"read", &Version::empty(1), None, &Unobserved);
         written.expect("written");
         directory.record_missing(b"unread");
         directory.write_manifest().expect("written");

@@ -148,7 +148,7 @@ impl Scheduler {
         let (settings, scratch) = (&self.context.settings, &self.context.scratch);
         let content = Content::Live(name.to_vec(), version.clone());
         if files.manifest.packing.is_plain() {
-            return files.write(&self.vfs, name, content, &Unobserved);
+            return files.write(&self.vfs, name, content, None, &Unobserved);
         }
         // SQLite can only check a plain file, which must not touch the store. The packed one may share its disk.
         check_free_space(
@@ -159,7 +159,7 @@ impl Scheduler {
         )?;
         let directory = StagingDir::create(&scratch.join(PLAIN))?;
         let plain = directory.path().join("database");
-        let written = write_file(&self.vfs, content, &plain, &Unobserved)?;
+        let written = write_file(&self.vfs, content, &plain, None, &Unobserved)?;
         files.add(name, |to| {
             let packed = pack(&plain, to, settings.compress, &settings.recipients);
             packed.map_err(|error| at(to, &error).into())

@@ -2,10 +2,12 @@
 
 pub(crate) mod dump;
 mod follow;
+mod format;
 pub(crate) mod list;
 pub(crate) mod options;
 pub(crate) mod restore;
 mod salvage;
+mod scrub;
 
 use std::error::Error;
 use std::fs::File;
@@ -177,7 +179,7 @@ impl Backup {
                 }
             };
             let bar = Bar(progress::bytes(&printable(&text)));
-            let file = directory.write(vfs, name, content, &bar);
+            let file = directory.write(vfs, name, content, Some(scrub::scrub), &bar);
             bar.0.finish_and_clear();
             let file = match file.map_err(|error| source.explain(name, error)) {
                 Err(error) if is_refusal(&*error) => {
@@ -281,7 +283,7 @@ impl Source {
         let source = self.open(&vfs, path, damage)?;
         let content = source.required(name)?;
         let bar = Bar(progress::bytes(&printable(name)));
-        let written = write_file(&vfs, content, path, &bar)
+        let written = write_file(&vfs, content, path, Some(scrub::scrub), &bar)
             .map_err(|error| source.explain(name.as_bytes(), error))?;
         bar.0.finish_and_clear();
         Ok((source, written))

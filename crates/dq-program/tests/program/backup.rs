@@ -843,3 +843,50 @@ fn unusual_schema_is_not_reported_as_corrupt() {
         cluster.delete(name);
     }
 }
+
+#[test]
+fn export_and_single_backup_have_no_deleted_values() {
+    let (server, dir) = (testutil::single(&[]), tempfile::tempdir().unwrap());
+    let pool = testutil::pool([&server], "app");
+    // Sizes around a page leave values in gaps, free blocks, free pages and the ends of overflow pages.
+    pool.run(
+        "CREATE TABLE t (a); CREATE INDEX i ON t (a); CREATE TABLE w (a PRIMARY KEY) WITHOUT ROWID;
+        WITH RECURSIVE c(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM c LIMIT 900)
+        INSERT INTO t SELECT i || replace(hex(zeroblob(i * 37 % iif(i % 5, 40, 900))), '00', iif(i % 3, 'erased-', 'kept---')) FROM c;
+        INSERT INTO w SELECT a FROM t;
+        BEGIN; DELETE FROM t WHERE a LIKE '%erased%'; DELETE FROM w WHERE a LIKE '%erased%';
+        INSERT INTO t SELECT a || a FROM t WHERE rowid % 4 = 0; COMMIT",
+    );
+    let has_deleted = |bytes: &[u8]| bytes.windows(6).any(|it| it == b"erased");
+    assert!(has_deleted(&pool.cluster().dump("app").unwrap()[0].data));
+    for (command, file) in [
+        ("export --database app --out one", "one"),
+        ("backup all", "all/app"),
+    ] {
+        let mut command = dq_server(command.split(' '));
+        command
+            .args(["--server", server.address()])
+            .current_dir(&dir)
+            .succeeds();
+        let path = dir.path().join(file);
+        assert!(!has_deleted(&std::fs::read(&path).unwrap()), "{file}");
+        let mut restore = dq_server([
+            "restore",
+            "--replace",
+            "--database=copy",
+            "--server",
+            server.address(),
+        ]);
+        restore.arg(path).succeeds();
+        for query in [
+            "SELECT rowid || a FROM t ORDER BY rowid",
+            "SELECT a FROM w",
+            "PRAGMA integrity_check",
+        ] {
+            assert_eq!(
+                testutil::pool([&server], "copy").rows::<String>(query),
+                pool.rows::<String>(query)
+            );
+        }
+    }
+}

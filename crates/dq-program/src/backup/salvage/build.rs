@@ -9,7 +9,7 @@ use std::os::unix::fs::FileExt;
 use dq_vfs::{PAGE_SIZE, PENDING_BYTE_PAGE};
 use dq_wire::sqlite_header::{self, PAGE_COUNT};
 
-use super::format::{Keys, PageBytes, to_varint, u32_at};
+use crate::backup::format::{Keys, PageBytes, to_varint, u32_at};
 
 pub(super) type Header = [u8; sqlite_header::SIZE];
 

@@ -8,7 +8,6 @@
 //! ```
 
 mod build;
-mod format;
 mod orphans;
 mod schema;
 mod source;
@@ -24,11 +23,11 @@ use dq_vfs::{Db, Vfs};
 use dq_wire::sqlite_header::{self, ENCODING, FORMAT, MAGIC, PREFIX, SCHEMA_COOKIE, SCHEMA_FORMAT};
 
 use self::build::{Header, Output};
-use self::format::{Field, Keys, u32_at};
 use self::orphans::Forest;
 use self::schema::{Definition, Kind, Schema};
 use self::source::{ALL_ROWIDS, AUTO_VACUUM, Rowids, Source, Tree};
 use crate::Result;
+use crate::backup::format::{Field, Keys, u32_at};
 use crate::files::parent;
 use crate::sqlite_file::{SqliteFile, quoted};
 
@@ -155,7 +154,7 @@ impl Salvage<'_> {
                     let record = self.source.record(&cell)?;
                     // The schema has found its own detached rows already.
                     let record = record.filter(|it| !(has_schema && Definition::is_in(it)));
-                    let Some(values) = record.as_deref().and_then(format::fields) else {
+                    let Some(values) = record.as_deref().and_then(super::format::fields) else {
                         continue;
                     };
                     let numbers = [i64::from(*top), cell.rowid, values.len() as i64];
@@ -167,7 +166,7 @@ impl Salvage<'_> {
                     widest = widest.max(values.len());
                     fields.extend(values);
                     rows += 1;
-                    builder.add(rows, &format::record(&fields))?;
+                    builder.add(rows, &super::format::record(&fields))?;
                 }
             }
         }

@@ -3,9 +3,9 @@
 
 use std::io;
 
-use super::format::Keys;
 use super::schema::{Kind, Schema};
 use super::source::{ALL_ROWIDS, Gap, Orphan, Source, Tree};
+use crate::backup::format::Keys;
 
 /// The intact pages of a database.
 pub(super) struct Forest {

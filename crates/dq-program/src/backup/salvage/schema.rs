@@ -7,9 +7,9 @@ use std::io;
 use dq_vfs::{ColumnRef, Db, Step};
 use dq_wire::sqlite_header::ENCODING;
 
-use super::format::{Cell, Field, Keys, fields, record, u32_at};
 use super::source::{ALL_ROWIDS, Source, Tree};
 use crate::Result;
+use crate::backup::format::{Cell, Field, Keys, fields, record, u32_at};
 
 /// What SQLite has made of the definitions, in the form of `sqlite_schema`, and whether a table has no rowids.
 const CREATED: &str = "SELECT s.type, s.name, s.tbl_name, s.rootpage, s.sql, l.wr FROM sqlite_schema s \

@@ -9,7 +9,7 @@ use std::os::unix::fs::FileExt;
 use dq_vfs::{PAGE_SIZE, PENDING_BYTE_PAGE};
 use dq_wire::sqlite_header::MAGIC;
 
-use super::format::{Cell, Keys, Node, PageBytes, u32_at};
+use crate::backup::format::{Cell, Keys, Node, PageBytes, u32_at};
 
 /// Offsets in the database header.
 const RESERVED_BYTES: usize = 20;
