@@ -39,9 +39,12 @@ class Load:
             wait_for("the table exists", lambda: box.sql(create))
         files = {"DQ_TLS_CERT": f"{tls}.crt", "DQ_TLS_KEY": f"{tls}.key", "DQ_TLS_CA": "ca.crt"} if tls else {}
         env: list[kubernetes.Object] = [{"name": name, "value": str(box.directory / file)} for name, file in files.items()]
-        if self.release == "dq" and not (tls or plain):
+        if not (tls or plain):
             env.append({"name": "DQ_SECRET", "valueFrom": {"secretKeyRef": {"name": "dq-secret", "key": "secret"}}})
-        writers = [{"name": way, "command": [f"{PROGRAMS}/writer", f"{self.pod}-{way}", *WAYS[way]], "env": env} for way in ways]
+        writers = [
+            {"name": way, "command": [f"{PROGRAMS}/writer", f"{self.pod}-{way}", *WAYS[way]], "env": env if way == "client" else []}
+            for way in ways
+        ]
         pod = json.dumps(kubernetes.core("Pod", self.pod, kubernetes.host_program(worker, writers)))
         if "proxy" in ways:
             sidecar = page.listing("Connect an application", "yaml")

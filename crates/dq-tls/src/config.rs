@@ -153,7 +153,7 @@ impl TlsConfig {
     }
 
     /// Returns whether the credentials come from a secret.
-    #[cfg_attr(true, doc(hidden))]
+    #[doc(hidden)]
     pub fn is_from_secret(&self) -> bool {
         !matches!(self.0.files.source, Source::Pem)
     }
@@ -162,7 +162,7 @@ impl TlsConfig {
     ///
     /// # Errors
     /// One is invalid, or the file has changed and cannot be used.
-    #[cfg_attr(true, doc(hidden))]
+    #[doc(hidden)]
     pub fn for_hosts(&self, hosts: Vec<String>) -> Result<TlsConfig, TlsError> {
         TlsConfig::load(Files {
             hosts,
@@ -171,7 +171,7 @@ impl TlsConfig {
     }
 
     /// Admits certificates that state no rights if they are for the host of one of these addresses.
-    #[cfg_attr(true, doc(hidden))]
+    #[doc(hidden)]
     pub fn admit_members<'a>(&self, addresses: impl IntoIterator<Item = &'a str>) {
         let hosts = addresses.into_iter().map(crate::session::host).map(|host| {
             (host.parse::<IpAddr>()).map_or_else(
@@ -184,14 +184,14 @@ impl TlsConfig {
     }
 
     /// Allows connections without TLS too, while a cluster turns it on. Methods that reload the files undo this.
-    #[cfg_attr(true, doc(hidden))]
+    #[doc(hidden)]
     #[must_use]
     pub fn allow_plain(self, is_allowed: bool) -> TlsConfig {
         TlsConfig(self.0, if is_allowed { Plain::Allowed } else { self.1 })
     }
 
     /// Returns whether [`TlsConfig::allow_plain`] is in effect.
-    #[cfg_attr(true, doc(hidden))]
+    #[doc(hidden)]
     pub fn allows_plain(&self) -> bool {
         self.1 == Plain::Allowed
     }
@@ -365,7 +365,7 @@ impl TlsConfig {
     }
 
     /// Returns whom the current files admit. Each reload creates a new value.
-    #[cfg_attr(true, doc(hidden))]
+    #[doc(hidden)]
     pub fn trust(&self) -> Arc<Trust> {
         Arc::clone(&self.loaded().trust)
     }

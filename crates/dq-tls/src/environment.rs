@@ -34,7 +34,7 @@ impl TlsConfig {
     ///
     /// # Errors
     /// Its value is not a secret.
-    #[cfg_attr(true, doc(hidden))]
+    #[doc(hidden)]
     pub fn from_secret_variable() -> Result<Option<TlsConfig>, TlsError> {
         let load = |it: OsString| TlsConfig::from_named_secret(&it.to_string_lossy(), "DQ_SECRET");
         variable("DQ_SECRET").map(load).transpose()

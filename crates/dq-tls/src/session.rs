@@ -88,7 +88,7 @@ impl TlsConfig {
     ///
     /// # Errors
     /// Those of `open`.
-    #[cfg_attr(true, doc(hidden))]
+    #[doc(hidden)]
     pub fn dial<T>(
         tls: Option<&TlsConfig>,
         open: impl Fn(Option<&TlsConfig>) -> io::Result<T>,

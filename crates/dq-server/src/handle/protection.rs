@@ -33,7 +33,7 @@ impl NodeBuilder {
     }
 
     /// Admits every user of this machine to a loopback address, as a server does.
-    #[cfg_attr(true, doc(hidden))]
+    #[doc(hidden)]
     pub fn serves_all_users(mut self) -> NodeBuilder {
         self.serves_all_users = true;
         self

@@ -59,6 +59,10 @@ impl OwnUser {
 
 /// See sock_diag(7).
 #[cfg(target_os = "linux")]
+#[expect(
+    clippy::host_endian_bytes,
+    reason = "netlink has the byte order of the host"
+)]
 mod diag {
     use std::os::fd::AsRawFd;
 
