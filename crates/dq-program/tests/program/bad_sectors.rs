@@ -125,10 +125,12 @@ fn single_node_and_its_tools_lose_only_the_unreadable_page() {
     assert_contains!(said, "\nstarts: ");
 
     assert_contains!(export(&at("salvaged")).1, "written as it is: page ");
-    let mut expected = fs::read(at("intact")).expect("it is read");
-    let lost = expected.chunks_mut(PAGE).find(|it| has(it, "row 150 "));
-    lost.expect("it was exported").fill(0);
-    assert!(fs::read(at("salvaged")).expect("it is read") == expected);
+    let [intact, found] = ["intact", "salvaged"].map(|it| fs::read(at(it)).expect("it is read"));
+    // Only the intact export has zeros in the unused parts of its pages.
+    let differs = |(a, b): &(&[u8], &[u8])| a.iter().zip(*b).any(|(a, b)| a != b && *a != 0);
+    let changed = Vec::from_iter(intact.chunks(PAGE).zip(found.chunks(PAGE)).filter(differs));
+    assert_eq!((changed.len(), found.len()), (1, intact.len()));
+    assert!(has(changed[0].0, "row 150 ") && changed[0].1 == [0; PAGE]);
 
     let (_, said) = disk.run(&["backup", "--dir", text(&dir), text(&at("backup"))]);
     assert_contains!(said, NAMED);

@@ -551,7 +551,12 @@ fn salvage_leaves_the_export_as_found_and_overwrites_nothing() {
     assert_eq!(code, Some(1), "{said}");
     assert_contains!(said, "written as it is: pages ", "row ids: 20, 150\n");
     let [intact, found] = ["intact", "first"].map(|it| fs::read(at(it)).expect("it is read"));
-    assert_eq!(intact.iter().zip(&found).filter(|(a, b)| a != b).count(), 2);
+    // Only the intact export has zeros in the unused parts of its pages.
+    let changed = intact
+        .iter()
+        .zip(&found)
+        .filter(|(a, b)| a != b && **a != 0);
+    assert_eq!(changed.count(), 2);
 
     fs::rename(at("first.salvaged"), at("second.salvaged")).expect("renamed");
     let (code, said) = export(&server, "db", &at("second"));

@@ -252,6 +252,7 @@ fn rotation_needs_no_restart_and_ends_the_old_connections() {
 }
 
 #[test]
+#[ignore = "needs curl"]
 fn secret_appears_in_no_output_or_file() {
     needs!("curl", "grep");
     let dir = TempDir::new().unwrap();
@@ -298,6 +299,7 @@ fn secret_appears_in_no_output_or_file() {
 }
 
 #[test]
+#[ignore = "needs curl"]
 fn http_takes_an_issued_file_or_a_password_on_loopback() {
     needs!("curl");
     let dir = TempDir::new().unwrap();
