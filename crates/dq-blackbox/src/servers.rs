@@ -168,6 +168,14 @@ impl Options {
     }
 }
 
+/// Lets a program listen beyond loopback without credentials. Such an address is in a network namespace of a test or benchmark.
+fn allow_plain_at(address: &str, command: &mut Command) {
+    let address = address.parse::<std::net::SocketAddr>();
+    if address.is_ok_and(|it| !it.ip().is_loopback()) {
+        command.env("DQ_INSECURE", "true");
+    }
+}
+
 /// A node in a child process, running or not.
 #[derive(Debug)]
 pub struct Server {
@@ -468,10 +476,8 @@ impl Server {
             if !self.options.has_own_busy_timeout {
                 command.env("DQ_BUSY_TIMEOUT_MS", "0");
             }
-            // Such an address is in a network namespace of a test or benchmark.
-            let address = self.address.parse::<std::net::SocketAddr>();
-            if self.options.tls.is_none() && address.is_ok_and(|it| !it.ip().is_loopback()) {
-                command.env("DQ_INSECURE", "true");
+            if self.options.tls.is_none() {
+                allow_plain_at(&self.address, command);
             }
         }
         command.args(["--id", &self.options.id.to_string()]);

@@ -7,7 +7,7 @@ use std::{io, thread};
 
 use tempfile::TempDir;
 
-use super::{Kind, Options, POLL, Server, free_address};
+use super::{Kind, Options, POLL, Server, allow_plain_at, free_address};
 
 impl Server {
     /// Starts a proxy for these servers, and waits until it listens, with or without a leader. Of the options,
@@ -24,6 +24,7 @@ impl Server {
         let program = Kind::Dq.program().ok_or(io::ErrorKind::NotFound)?;
         let mut command = options.command(&program);
         command.args(["proxy", "--listen", &address, "--server", &servers]);
+        allow_plain_at(&address, &mut command);
         // The certificate is for the nodes. The proxy itself listens without TLS.
         command.args(
             options

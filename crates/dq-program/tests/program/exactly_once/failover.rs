@@ -58,6 +58,7 @@ fn start(dir: &std::path::Path) -> (Testbed, [Node; 2]) {
         let builder = Node::builder(dir.join(id.to_string()))
             .id(id)
             .address(format!("{}:900{id}", namespace::address(0)))
+            .insecure(true)
             .bootstrap(false)
             .roles(None)
             .network_latency(Duration::from_millis(LATENCY_MS.into()))

@@ -260,13 +260,13 @@ fn missing_rights_stop_exec() {
             "node node 127.0.0.1",
             "client reader --read a",
             "client writer --write a",
-            "client unstated",
         ] {
             dq_server(["cert"])
                 .args(arguments.split(' '))
                 .current_dir(&keys)
                 .succeeds();
         }
+        Files::issue_without_rights(keys.path(), "unstated");
         let files = |name: &str| Files {
             cert: keys.path().join(format!("{name}.crt")),
             key: keys.path().join(format!("{name}.key")),
