@@ -16,7 +16,7 @@ use dq_client::{Cluster, Connection};
 use super::{check_new_path, list, printable};
 use crate::connect::{Lxd, Target};
 use crate::files::is_unfinished;
-use crate::load::{self, Options, Source};
+use crate::load::{self, LeaderLost, Options, Source};
 use crate::sqlite_file::Counts;
 use crate::{Result, gzip, progress, temporary};
 
@@ -352,6 +352,9 @@ pub(crate) fn has_schema(target: &Target, database: impl AsRef<[u8]>) -> Result<
     Ok(load::has_schema(&mut *connect(target, database.as_ref())?)?)
 }
 
+/// How often a load begins again after it has lost its leader.
+const REPEATS_MAX: u32 = 3;
+
 /// Loads one database, and prints nothing on standard output.
 pub(crate) fn load(
     target: &Target,
@@ -360,11 +363,21 @@ pub(crate) fn load(
     options: Options,
 ) -> Result<Counts> {
     warn(database, source);
-    let mut session = connect(target, database)?;
-    let bar = progress::rows(&String::from_utf8_lossy(database));
-    let loaded = source.load(&mut session, options, &bar);
-    bar.finish_and_clear();
-    loaded
+    // A large load is the very thing that can make a busy leader miss its heartbeats.
+    let mut repeats = if options.in_parts { 0 } else { REPEATS_MAX };
+    loop {
+        let mut session = connect(target, database)?;
+        let bar = progress::rows(&String::from_utf8_lossy(database));
+        let loaded = source.load(&mut session, options, &bar);
+        bar.finish_and_clear();
+        match loaded {
+            Err(error) if error.is::<LeaderLost>() && repeats > 0 => {
+                log::warn!("database {}: {error}; trying again", quoted(database));
+                repeats -= 1;
+            }
+            loaded => return loaded,
+        }
+    }
 }
 
 /// Explains why a file cannot be read. SQLite would only say that it is unable to open it.

@@ -25,10 +25,11 @@ mod scratch;
 mod script;
 
 use std::error::Error;
+use std::fmt;
 use std::fs::File;
 use std::path::Path;
 
-use dq_client::{Outcome, Session};
+use dq_client::{ErrorKind, Outcome, Session};
 use dq_vfs::{PAGE_SIZE, Vfs};
 use dq_wire::codes::FULL;
 use indicatif::ProgressBar;
@@ -208,11 +209,12 @@ impl Source {
             Ok((image, counts)) => {
                 bar.set_position(counts.rows);
                 let sent = image.send(session, bar);
-                sent.map_err(|error| format!("{error}{}; {left}", hint(&*error)))?;
+                sent.map_err(|error| undone(&*error, format!("{error}{}; {left}", hint(&*error))))?;
                 *counts
             }
             Err(why) => by_sql::copy(&mut file, session, options, bar).map_err(|error| {
-                format!("{error}; {left} (it is copied with SQL because {why})")
+                let text = format!("{error}; {left} (it is copied with SQL because {why})");
+                undone(&*error, text)
             })?,
         };
         commit(session, left)?;
@@ -274,8 +276,32 @@ fn has_our_dialect(session: &mut Session) -> bool {
 fn commit(session: &mut Session, left: &str) -> Result<()> {
     match session.execute_batch("COMMIT") {
         Ok(()) => Ok(()),
-        Err(why) if why.outcome() == Outcome::NotDone => bail!("{why}{}; {left}", hint(&why)),
+        Err(why) if why.outcome() == Outcome::NotDone => {
+            Err(undone(&why, format!("{why}{}; {left}", hint(&why))))
+        }
         Err(why) => bail!("{why}; it may have been loaded all the same, and if so, all of it"),
+    }
+}
+
+/// A load whose transaction has ended with its leader, and has not committed.
+#[derive(Debug)]
+pub(crate) struct LeaderLost(String);
+
+impl fmt::Display for LeaderLost {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl Error for LeaderLost {}
+
+/// Returns the error of a load whose transaction has not committed because of `cause`.
+fn undone(cause: &(dyn Error + 'static), text: String) -> Box<dyn Error> {
+    match cause.downcast_ref().map(dq_client::Error::kind) {
+        Some(ErrorKind::NotLeader | ErrorKind::LeadershipLost | ErrorKind::Io) => {
+            LeaderLost(text).into()
+        }
+        _ => text.into(),
     }
 }
 

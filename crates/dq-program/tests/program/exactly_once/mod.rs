@@ -49,3 +49,24 @@ impl Fixture {
         dq_server(["sql", "--server", server, "--database", "app", script]).outcome()
     }
 }
+
+#[test]
+fn restore_begins_again_after_it_has_lost_the_leader() {
+    let (fixture, dir) = (Fixture::start(), tempfile::tempdir().expect("a directory"));
+    fixture.pool.run(INSERT);
+    let command = |arguments: &str| {
+        let mut command = dq_server(arguments.split(' '));
+        command.args(["--server", fixture.server.address()]);
+        command.arg(dir.path().join("file")).outcome()
+    };
+    assert!(command("backup --database app").0);
+    for (losses, succeeds) in [(4, false), (3, true)] {
+        let left = || fixture.relay.loses_texts.lock().expect("not poisoned");
+        left().extend(vec!["dq_put_pages(?"; losses]);
+        let (outcome, text) = command("restore --database copy");
+        assert_eq!((outcome, left().len()), (succeeds, 0), "{text}");
+        assert_eq!(text.matches("trying again").count(), 3, "{text}");
+    }
+    let copy = pool([&fixture.server], "copy");
+    assert_eq!(copy.number("SELECT count(*) FROM t"), 1);
+}
