@@ -3,23 +3,29 @@
 //! The clients share the processors with the nodes, so their part of the encryption counts too.
 
 use std::fmt::Write as _;
-use std::io;
+use std::io::{self, Write as _};
+use std::net::TcpStream;
 use std::path::PathBuf;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use clap::Args;
 use dq_blackbox::load::{self, Plan, Workload};
 use dq_blackbox::program::{Run, dq_server};
-use dq_blackbox::servers::{Kind, Options as ServerOptions, Server};
+use dq_blackbox::servers::{Kind, Options as ServerOptions, Server, free_address};
+use dq_blackbox::wire::Frame;
 use dq_client::TlsConfig;
+use dq_server::Node;
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
 use crate::measurements::median;
 use crate::{document, seconds};
 
+const CONNECTS: usize = 2000;
+
 #[derive(Args)]
 pub(crate) struct Options {
     /// Rounds, in each of which both clusters have a turn.
-    #[arg(long, default_value_t = 9)]
+    #[arg(long, default_value_t = 21)]
     rounds: usize,
     /// Seconds of a turn.
     #[arg(long, value_name = "SECONDS", default_value = "0.5", value_parser = seconds)]
@@ -75,7 +81,50 @@ pub(crate) fn run(options: &Options) -> io::Result<()> {
             );
         }
     }
+    text += &user_check(options)?;
     options.output.publish("tls", &text)
+}
+
+/// Measures the check of the user in an embedded node on loopback, as part of the time until a new connection's first response.
+fn user_check(options: &Options) -> io::Result<String> {
+    let (_, most) = getrlimit(Resource::RLIMIT_NOFILE)?;
+    setrlimit(Resource::RLIMIT_NOFILE, most, most)?;
+    let dir = tempfile::tempdir_in(&options.disk)?;
+    let start = |is_insecure: bool| {
+        let builder = Node::builder(dir.path().join(is_insecure.to_string())).id(1);
+        let builder = builder.address(free_address()?).insecure(is_insecure);
+        builder.start().map_err(io::Error::other)
+    };
+    let nodes = [start(true)?, start(false)?];
+    let mut text = format!(
+        "\nMicroseconds from connecting to an embedded node until its first response. Medians of {CONNECTS}.\n\n\
+         | Other connections | Without the check of the user | With it | Difference |\n|---:|---:|---:|---:|\n"
+    );
+    for others in [0, 5000] {
+        let open = (0..others).map(|_| first_response(&nodes[1]));
+        let _open = open.collect::<io::Result<Vec<_>>>()?;
+        let mut times = [Vec::new(), Vec::new()];
+        for side in (0..2 * CONNECTS).map(|turn| turn % 2) {
+            let began = Instant::now();
+            let _stream = first_response(&nodes[side])?;
+            times[side].push(began.elapsed().as_secs_f64() * 1e6);
+        }
+        let [plain, checked] = times.map(median);
+        let cost = checked - plain;
+        let _ = writeln!(text, "| {others} | {plain:.0} | {checked:.0} | {cost:.0} |");
+    }
+    Ok(text)
+}
+
+/// Connects to a node, and asks it for the leader.
+fn first_response(node: &Node) -> io::Result<TcpStream> {
+    let mut stream = TcpStream::connect(node.address())?;
+    // The protocol's version, and a request of type 0 with one word.
+    stream.write_all(&[1u64, 1, 0].map(u64::to_le_bytes).concat())?;
+    match Frame::read(&stream)?.failure() {
+        Some((_, why)) => Err(io::Error::other(why)),
+        None => Ok(stream),
+    }
 }
 
 /// Starts three nodes, and waits until all of them vote.
