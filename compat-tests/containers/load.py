@@ -26,11 +26,16 @@ class Write(NamedTuple):
 
 class Load:
     def __init__(
-        self, box: Sandbox, ways: tuple[str, ...] = ("client", "proxy"), worker: str = "worker1", tls: str = "", plain: bool = False
+        self,
+        box: Sandbox,
+        ways: tuple[str, ...] = ("client", "proxy"),
+        worker: str = "worker1",
+        tls: str = "",
+        secret: str | None = "dq-secret",
     ) -> None:
         """Returns once writes succeed. `tls` is the name of a client's certificate in the sandbox's directory.
 
-        Otherwise the writers have the cluster's secret, unless they are `plain`.
+        Otherwise the writers have what is in the Secret of the name `secret`, if there is one.
         """
         self.box, self.ways, self.pod = box, ways, f"load-{secrets.token_hex(2)}"
         self.release = "notes" if "service" in ways else "dq"
@@ -39,8 +44,8 @@ class Load:
             wait_for("the table exists", lambda: box.sql(create))
         files = {"DQ_TLS_CERT": f"{tls}.crt", "DQ_TLS_KEY": f"{tls}.key", "DQ_TLS_CA": "ca.crt"} if tls else {}
         env: list[kubernetes.Object] = [{"name": name, "value": str(box.directory / file)} for name, file in files.items()]
-        if not (tls or plain):
-            env.append({"name": "DQ_SECRET", "valueFrom": {"secretKeyRef": {"name": "dq-secret", "key": "secret"}}})
+        if secret and not tls:
+            env.append({"name": "DQ_SECRET", "valueFrom": {"secretKeyRef": {"name": secret, "key": "secret"}}})
         writers = [
             {"name": way, "command": [f"{PROGRAMS}/writer", f"{self.pod}-{way}", *WAYS[way]], "env": env if way == "client" else []}
             for way in ways
@@ -48,7 +53,8 @@ class Load:
         pod = json.dumps(kubernetes.core("Pod", self.pod, kubernetes.host_program(worker, writers)))
         if "proxy" in ways:
             sidecar = page.listing("Connect an application", "yaml")
-            (box.directory / "sidecar.yaml").write_text(sidecar.split("      env:")[0] if plain else sidecar)
+            sidecar = sidecar.replace("dq-secret", secret) if secret else sidecar.split("      env:")[0]
+            (box.directory / "sidecar.yaml").write_text(sidecar)
             pod = box.run("kubectl patch --local -f - --patch-file sidecar.yaml -o json", pod)
         box.run("kubectl create -f -", pod)
         # What fails before the first success, such as a name that DNS does not have yet, is not the scenario's doing.

@@ -3,17 +3,21 @@
 import contextlib
 import json
 import sqlite3
+import subprocess
 import time
 
 import kubernetes
 import page
 from images import PREVIOUS, REGISTRY
 from load import Load
-from machines import CONTROL, HERE, WORKERS, wait_for
+from machines import CONTROL, HERE, REPOSITORY, WORKERS, wait_for
 from sandbox import Sandbox
 
 # In seconds. A failover that waited for DNS would take many times as long.
 LONGEST_PAUSE = 2
+
+# The commit of 0.10.0, whose chart has no secret.
+PLAIN_CHART = "3c42df0685b1815a335f751c52f27a0b6a0a9dd2:scripts/package/chart"
 
 
 def assert_replaced(before: dict[str, tuple[str, int]], after: dict[str, tuple[str, int]]) -> None:
@@ -177,7 +181,7 @@ def upgrade(box: Sandbox) -> None:
     manifest = (HERE / "kubernetes-0.9.0.yaml").read_text().replace(f"{REGISTRY}/dq:0.9.0", PREVIOUS)
     box.run("kubectl apply -f -; kubectl rollout status statefulset/dq", manifest)
     ids = {pod: member.id for pod, member in box.members().items()}
-    load = Load(box, plain=True)
+    load = Load(box, secret=None)
     replace_all_pods("the previous release")
     box.run("kubectl set env statefulset/dq DQ_INSECURE=true; kubectl rollout status statefulset/dq")
     before = box.incarnations()
@@ -189,6 +193,49 @@ def upgrade(box: Sandbox) -> None:
     box.run("kubectl set env statefulset/dq DQ_INSECURE-; kubectl rollout status statefulset/dq")
     load.check("closing the cluster")
     replace_all_pods("this release")
+
+
+def closing(box: Sandbox) -> None:
+    """A release of 0.10.0's chart gets a secret under load, and then another one."""
+
+    def upgrade_with(values: str, event: str) -> None:
+        box.run(f"helm upgrade dq scripts/package/chart --set {values} --wait; kubectl rollout status statefulset/dq")
+        load.check(event)
+
+    def store(name: str, files: str) -> None:
+        create = f"kubectl create secret generic {name} --from-file secret=/dev/stdin --dry-run=client -o yaml"
+        box.run(f"cat {files} | {create} | kubectl apply -f -")
+
+    def refusing(file: str) -> int:
+        """Returns how many pods refuse the secret in a file."""
+        ask = f"dq-server status --secret-file {file} --server {{}}:9000 2>&1 || true"
+        return sum("a different secret" in box.run(ask.format(pod["status"]["podIP"])) for pod in box.pods().values())
+
+    subprocess.run(["git", "archive", "--prefix=dq/", "-o", box.directory / "plain.tgz", PLAIN_CHART], cwd=REPOSITORY, check=True)
+    repository, tag = PREVIOUS.split(":")
+    box.run(f"tar xf plain.tgz; helm install dq ./dq --set image.repository={repository},image.tag={tag} --wait")
+    box.members()
+    load = Load(box, secret=None)
+    upgrade_with("insecure=true", "the upgrade")
+    load.stop()
+    load = Load(box)
+    upgrade_with("insecure=false", "closing the cluster")
+
+    box.run("umask 077; dq-server secret new; kubectl get secret dq-secret -o jsonpath={.data.secret} | base64 -d >old")
+    store("own", "old")
+    upgrade_with("secretName=own", "the move to a Secret of one's own")
+    before = box.incarnations()
+    assert refusing("new") == 3
+    store("own", "new old")
+    wait_for("all pods have the new secret", lambda: refusing("new") == 0)
+    load.check("a second secret")
+    load.stop()
+    store("application", "new")
+    load = Load(box, secret="application")
+    store("own", "new")
+    wait_for("all pods have lost the old secret", lambda: refusing("old") == 3)
+    load.check("the end of the old secret")
+    assert box.incarnations() == before, "the rotation has restarted a pod"
 
 
 def failover(box: Sandbox) -> None:

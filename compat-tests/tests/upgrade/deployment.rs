@@ -90,6 +90,8 @@ pub(crate) struct Deployment {
     pub(crate) backups: Location,
     /// The setting of both releases.
     pub(crate) checkpoint_above: Option<&'static str>,
+    /// The variables for nodes that start again, and for `status`.
+    pub(crate) credentials: Vec<(OsString, OsString)>,
     host: Host,
     tls: Option<Files>,
     follower: Option<Follower>,
@@ -112,6 +114,7 @@ impl Deployment {
             services: free(if host == Host::Embedded { size } else { 0 }),
             backups: Location::directory(&dir.path().join("backups")),
             checkpoint_above,
+            credentials: Vec::new(),
             host,
             tls: (transport == Transport::Tls).then(issue),
             follower: None,
@@ -186,7 +189,7 @@ impl Deployment {
         let (substitute, environment) = release.launcher(self.host, self.checkpoint_above);
         let server = &mut self.nodes[node];
         server.set_substitute(substitute);
-        server.set_environment(environment);
+        server.set_environment([environment, self.credentials.clone()].concat());
         let started = server.start_again();
         started.unwrap_or_else(|error| panic!("{error}"));
         self.wait_until_ready(release);
@@ -208,6 +211,7 @@ impl Deployment {
         let mut status = Command::new(release.file(Host::Server));
         status.args(["status", "--wait=10", "--server", &addresses.join(",")]);
         status.args(self.tls.iter().flat_map(Files::arguments));
+        status.envs(self.credentials.iter().cloned());
         wait_until(TIMEOUT, || status.outcome(), |(succeeds, _)| *succeeds);
         for service in &self.services {
             let serves = || notes_accepts(service, "GET", "");

@@ -16,6 +16,7 @@
 //! such as `DQ_MEMORY` sets an option on those that know it.
 
 mod checks;
+mod closing;
 mod deployment;
 mod load;
 

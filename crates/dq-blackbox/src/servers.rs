@@ -305,7 +305,10 @@ impl Server {
     /// As [`probe_leader`]; with TLS, also if the handshake fails.
     pub fn probe_leader(&self) -> io::Result<String> {
         let mut arguments = self.options.arguments.iter();
-        let secret = arguments.find_map(|it| it.strip_prefix("--secret-file="));
+        let option = arguments.find_map(|it| it.strip_prefix("--secret-file="));
+        let mut environment = self.options.environment.iter();
+        let variable = environment.find(|(name, _)| name == "DQ_SECRET_FILE");
+        let secret = option.or_else(|| variable?.1.to_str());
         let config = match (&self.options.tls, secret) {
             (Some(files), _) => files.config(),
             (None, Some(file)) => {

@@ -387,3 +387,24 @@ fn embedded_node_on_loopback_admits_only_its_own_user() {
         node.stop().unwrap();
     }
 }
+
+/// Any SHA-256 checksum would be accepted too, so this looks at those that stand alone, or that something calls a secret.
+#[test]
+#[ignore = "needs git"]
+fn repository_has_no_valid_secret() {
+    needs!("git");
+    let secrets_in = |dir: &Path| {
+        let mut grep = std::process::Command::new("git");
+        grep.args(["grep", "--no-index", "--exclude-standard", "-IiE"]);
+        let (status, found) = grep.arg("(^|secret.*)[0-9a-f]{64}").current_dir(dir).ends();
+        assert!(matches!(status, Some(0 | 1)), "{found}");
+        let is_secret = |word: &str| TlsConfig::from_secret(word).is_ok();
+        let has_one = |line: &&str| line.split(|c: char| !c.is_ascii_hexdigit()).any(is_secret);
+        Vec::from_iter(found.lines().filter(has_one).map(str::to_owned))
+    };
+    let dir = TempDir::new().unwrap();
+    write(&dir, "leak", &format!("{0}DQ_SECRET={0}", new_secret()));
+    assert_eq!(secrets_in(dir.path()).len(), 2);
+    let repository = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
+    assert_eq!(secrets_in(&repository), [""; 0]);
+}
