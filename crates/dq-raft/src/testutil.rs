@@ -244,6 +244,7 @@ pub fn perform(state: &mut Recovered, op: DiskOp) {
             let first = (snapshot_index + 1).saturating_sub(trailing);
             entries.drain(..entries.partition_point(|entry| entry.index < first));
         }
+        DiskOp::RemoveOlderSnapshots => {}
         DiskOp::LostLog { goal } => state.lost_log = goal,
     }
 }

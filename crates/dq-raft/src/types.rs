@@ -172,6 +172,8 @@ pub enum DiskOp {
         /// Entries to keep before it.
         trailing: u64,
     },
+    /// Delete all but the newest snapshot, because they have values that were deleted since.
+    RemoveOlderSnapshots,
     /// Persist or clear the entry that the log must reach before this node votes. See [`lost`](crate::log::lost).
     LostLog {
         /// Term and index of an entry.

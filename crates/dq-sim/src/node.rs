@@ -312,7 +312,7 @@ impl Process {
                 }
                 DiskOp::Truncate { from } => last = from.saturating_sub(1),
                 DiskOp::InstallSnapshot { meta } => last = meta.index,
-                DiskOp::Prune { .. } | DiskOp::LostLog { .. } => {}
+                DiskOp::Prune { .. } | DiskOp::RemoveOlderSnapshots | DiskOp::LostLog { .. } => {}
             }
             let stored = self.stored.entry(self.hard_state.0).or_default();
             *stored = (*stored).max(last);

@@ -145,7 +145,7 @@ impl Harness {
                 DiskOp::Truncate { .. } => "disk: truncate",
                 DiskOp::Append { .. } => "disk: append",
                 DiskOp::InstallSnapshot { .. } => "disk: install a snapshot",
-                DiskOp::Prune { .. } => "disk: prune",
+                DiskOp::Prune { .. } | DiskOp::RemoveOlderSnapshots => "disk: prune",
                 DiskOp::LostLog { .. } => "disk: lost-log marker",
             });
         }

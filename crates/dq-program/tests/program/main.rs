@@ -24,6 +24,7 @@ mod directories;
 mod disk_full;
 mod dropped_tables;
 mod embedded_backup;
+mod erasure;
 #[cfg(target_os = "linux")]
 mod exactly_once;
 #[cfg(target_os = "linux")]

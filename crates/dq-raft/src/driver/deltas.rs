@@ -4,7 +4,6 @@
 //! cannot read them, or so that another implementation can take over the directory.
 
 use super::{Driver, Effect};
-use crate::log::cache::Trailing;
 use crate::translate::PeerState;
 
 impl Driver {
@@ -50,16 +49,5 @@ impl Driver {
     /// Returns an index after which no entry has page deltas.
     pub(super) fn last_with_deltas(&self) -> u64 {
         self.raw.store().deltas().map_or(0, |it| it.last.index)
-    }
-
-    /// Drops the entries up to `index`. Returns false if no snapshot covers them.
-    fn compact_through(&mut self, index: u64) -> bool {
-        let newest = self.raw.store().newest_snapshot();
-        let Some(meta) = newest.filter(|meta| meta.index >= index).cloned() else {
-            return false;
-        };
-        let trailing = Trailing::new(meta.index - index, u64::MAX);
-        self.compact(meta, trailing, None);
-        true
     }
 }

@@ -28,8 +28,27 @@ impl Driver {
         self.compact(meta, trailing, needed);
     }
 
+    /// Deletes the entries up to `index`, which the newest snapshot covers, and all older snapshots. A follower that needs those
+    /// entries is sent the snapshot.
+    pub fn erase_through(&mut self, index: u64) {
+        if !self.failed && self.compact_through(index) {
+            self.persist(vec![DiskOp::RemoveOlderSnapshots]);
+        }
+    }
+
+    /// Drops the entries up to `index`. Returns false if no snapshot covers them.
+    pub(super) fn compact_through(&mut self, index: u64) -> bool {
+        let newest = self.raw.store().newest_snapshot();
+        let Some(meta) = newest.filter(|meta| meta.index >= index).cloned() else {
+            return false;
+        };
+        let trailing = Trailing::new(meta.index - index, u64::MAX);
+        self.compact(meta, trailing, None);
+        true
+    }
+
     /// Drops the entries that a snapshot covers, except for the `trailing` ones and those after `needed`.
-    pub(super) fn compact(&mut self, meta: SnapshotMeta, trailing: Trailing, needed: Option<u64>) {
+    fn compact(&mut self, meta: SnapshotMeta, trailing: Trailing, needed: Option<u64>) {
         let snapshot_index = meta.index;
         let kept = self.raw.mut_store().compact(meta, trailing, needed);
         // Keep exactly the entries on disk that followers can still ask for.
@@ -102,6 +121,12 @@ impl Driver {
         };
         let prs = self.raw.raft.prs();
         prs.iter().filter_map(|(_, it)| needed(it)).min()
+    }
+
+    /// Returns the lowest match index of any member that replicates the log, if this node leads.
+    pub fn lowest_match(&self) -> Option<u64> {
+        self.leadership?;
+        self.raw.raft.prs().iter().map(|(_, it)| it.matched).min()
     }
 
     /// Returns the lowest match index among the followers heard from within an election timeout.

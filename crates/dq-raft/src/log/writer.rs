@@ -337,6 +337,7 @@ impl<D: Disk> LogWriter<D> {
                     snapshot_index,
                     trailing,
                 } => self.prune(*snapshot_index, *trailing)?,
+                DiskOp::RemoveOlderSnapshots => self.remove_older_snapshots()?,
                 DiskOp::LostLog { goal } => {
                     let unfinished = names::temporary(&lost::LOST_LOG_FILE);
                     self.with_reserved_space(&unfinished, |disk| lost::store(disk, *goal))?;

@@ -43,7 +43,7 @@ impl Model {
                 self.entries.clear();
             }
             // Pruned entries may linger, so only the newest ones are compared.
-            DiskOp::Prune { .. } | DiskOp::LostLog { .. } => {}
+            DiskOp::Prune { .. } | DiskOp::RemoveOlderSnapshots | DiskOp::LostLog { .. } => {}
         }
     }
 }

@@ -247,6 +247,7 @@ impl Replica {
         self.request_read_index();
         self.confirm_reads();
         self.purge_deltas_if_due();
+        self.erase_if_due();
         self.drive();
         self.resume_dumps();
         self.resume_changes();

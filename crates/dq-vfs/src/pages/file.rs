@@ -79,6 +79,8 @@ struct Space {
     cursor: usize,
     /// For each group of slots, whether it is known to have no disk blocks.
     is_hole: Vec<bool>,
+    /// A free slot may still have its content.
+    is_unerased: bool,
     is_writable: bool,
 }
 
@@ -179,6 +181,7 @@ impl PageFile {
             shared_below: slots,
             cursor: slots,
             is_hole: Vec::new(),
+            is_unerased: false,
             is_writable,
         });
         Ok(PageFile(Arc::new(Handle { tag, space })))
@@ -228,6 +231,7 @@ impl PageFile {
         {
             return;
         }
+        space.is_unerased = true;
         let mut own = space.shared_below..space.slots;
         let last_used = own.rfind(|slot| !mapping.is_free(*slot));
         let end = last_used.map_or(space.shared_below, |slot| slot + 1);
@@ -243,6 +247,18 @@ impl PageFile {
             let bytes = GROUP_SLOTS * PAGE_SIZE;
             os::punch_hole(&mapping.file, run[0] * bytes, run.len() * bytes);
             space.is_hole[run[0]..][..run.len()].fill(true);
+        }
+    }
+
+    /// Drops the content of the free slots that [`PageFile::trim`] has left, because their groups are partly in use.
+    pub fn erase_free_slots(&self) {
+        let (mapping, mut space) = (self.mapping(), self.space());
+        if !space.is_writable || !std::mem::take(&mut space.is_unerased) {
+            return;
+        }
+        let free = (space.shared_below..space.slots).filter(|slot| mapping.is_free(*slot));
+        for run in Vec::from_iter(free).chunk_by(|one, next| one + 1 == *next) {
+            os::punch_hole(&mapping.file, run[0] * PAGE_SIZE, run.len() * PAGE_SIZE);
         }
     }
 

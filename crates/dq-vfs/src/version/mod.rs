@@ -54,13 +54,20 @@ struct Header {
     encoding: u32,
     sqlite_version: u32,
     page_count: u32,
+    object_count: Option<u16>,
     has_schema_format: bool,
     has_valid_prefix: bool,
 }
 
+/// The page type of a table that fits into its root page.
+const TABLE_LEAF: u8 = 13;
+
 impl Header {
     fn of(page_one: &Page) -> Header {
+        // The B-tree's header follows the file's. It begins with the page type, and has the number of cells at offset 3.
+        let [kind, _, _, high, low] = std::array::from_fn(|at| page_one.bytes()[100 + at]);
         Header {
+            object_count: (kind == TABLE_LEAF).then_some(u16::from_be_bytes([high, low])),
             schema_cookie: page_one.be32(SCHEMA_COOKIE),
             encoding: page_one.be32(ENCODING),
             sqlite_version: page_one.be32(SQLITE_VERSION),
@@ -256,6 +263,11 @@ impl Version {
     /// Returns the counter that SQLite increments on every schema change.
     pub(crate) fn schema_cookie(&self) -> u32 {
         self.header().map_or(0, |header| header.schema_cookie)
+    }
+
+    /// Returns the number of tables and other objects, if the schema fits into page 1.
+    pub fn object_count(&self) -> Option<u16> {
+        self.header()?.object_count
     }
 
     /// Returns the text encoding in the header. It is 0 until the first table is created, and outlasts the last one.

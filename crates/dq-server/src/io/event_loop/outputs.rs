@@ -68,6 +68,9 @@ impl EventLoop {
                     if matches!(persist.ops[..], [DiskOp::Prune { .. }]) {
                         self.housekeeping_at_bytes = 0;
                     }
+                    if matches!(persist.ops[..], [DiskOp::RemoveOlderSnapshots]) {
+                        self.parts.background.erase_free_slots();
+                    }
                     self.parts.log_writer.persist(persist);
                 }
                 Output::ReadLog(range) => self.parts.background.read_log(range),

@@ -19,6 +19,7 @@ use change_log::{Base, ChangeLog};
 use outcomes::Outcomes;
 use pins::PinTracker;
 use snapshots::Snapshots;
+use snapshots::erasure::{Erasure, Outline};
 
 pub mod apply;
 pub(crate) mod change_log;
@@ -46,6 +47,7 @@ pub(crate) struct DatabaseRegistry {
     /// The number of versions created so far.
     versions: u64,
     pub(crate) snapshots: Snapshots,
+    pub(crate) erasure: Erasure,
     /// Verified snapshots from leaders that Raft has neither installed nor rejected. The same snapshot may arrive again
     /// while the first copy is being installed.
     pub(crate) arrived: Vec<(SnapshotMeta, Databases)>,
@@ -77,6 +79,7 @@ impl DatabaseRegistry {
             unannounced: BTreeMap::new(),
             versions: 0,
             snapshots: Snapshots::default(),
+            erasure: Erasure::default(),
             arrived: Vec::new(),
             pins: PinTracker::default(),
             outcomes: Outcomes::default(),
@@ -122,6 +125,11 @@ impl DatabaseRegistry {
         self.pins.moved(&database.committed, version);
         if version.page_count() < database.committed.page_count() {
             self.snapshots.applied_shrink(self.applied);
+        }
+        let replaced = version.replaced_since(&database.committed);
+        if Outline::of(&database.committed).is_some_and(|it| it.is_rewritten_by(version, replaced))
+        {
+            self.erasure.applied_rewrite(self.applied);
         }
         let shares = database.change_log_shares(count);
         database
@@ -179,6 +187,7 @@ impl DatabaseRegistry {
             Base::of(&database.committed),
             database.committed.page_count(),
         );
+        let outline = Outline::of(&database.committed);
         frames.apply_in_place(&mut database.committed, number)?;
         let (new, shares) = (&database.committed, database.change_log_shares(count));
         let kept = old_size.min(new.page_count());
@@ -190,6 +199,9 @@ impl DatabaseRegistry {
         let replaced = written.filter(|no| no.0 <= kept).chain(removed);
         let pages = replaced.clone().count() as u64;
         self.pins.count_replaced(pages);
+        if outline.is_some_and(|it| it.is_rewritten_by(new, pages)) {
+            self.erasure.applied_rewrite(self.applied);
+        }
         let listed = || replaced.filter(|no| no.0 != 1).collect();
         (database.changes).record_pages(&old, new, shares, pages, listed);
         Ok(Some(new.clone()))

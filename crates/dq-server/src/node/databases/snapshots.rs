@@ -12,8 +12,9 @@ use super::apply::{Databases, Unfinished, data_bytes};
 use super::outcomes::Outcomes;
 use super::{Database, total_bytes};
 use crate::node::{Output, Replica};
-pub(crate) use policy::Snapshots;
+pub(crate) use policy::{FINAL_BYTES_MAX, Snapshots};
 
+pub(crate) mod erasure;
 mod policy;
 
 /// However small the snapshot is, up to this many bytes of log are retained behind it for followers.
@@ -109,7 +110,9 @@ impl Replica {
             let intact = self.raft.driver.entries_bytes(last + 1, meta.index);
             trailing.bytes = trailing.bytes.min(intact);
         }
+        let index = meta.index;
         self.raft.driver.snapshot_taken(meta, trailing);
+        self.erase_behind(index);
         self.raft.mark_due();
     }
 
@@ -194,6 +197,7 @@ impl Replica {
         self.sessions.stats.counters.snapshots_installed += 1;
         self.databases.applied = meta.index;
         self.databases.outcomes = Outcomes::after_snapshot(meta.index);
+        self.databases.erasure.installed(meta.index);
         (self.databases.snapshots).installed(&self.settings, meta, is_checkpoint, bytes);
     }
 

@@ -30,6 +30,7 @@ use dq_wire::pages::CommitId;
 use dq_wire::receipts::{Receipt, ReceiptsEncoder, WriteHash, WriteId};
 
 use super::write_lock::WriteLock;
+use crate::node::databases::snapshots::erasure::Outline;
 use crate::node::databases::{base_id, deltas};
 use crate::node::sessions::connection::ConnId;
 
@@ -109,9 +110,13 @@ impl Head {
         }
         let base = self.version.clone();
         let version = base.successor(number, &write_set.pages, write_set.page_count);
+        // In a shared entry, the nodes could not recognise a `VACUUM`.
+        let replaced = version.replaced_since(&base);
+        let rewrites = Outline::of(&base).is_some_and(|it| it.is_rewritten_by(&version, replaced));
         // A transaction that shrinks the file gets its own entry. In a shared batch, truncated pages could reappear if
         // a later transaction grew the file again without writing all of them.
-        let alone = write_set.delete_database
+        let alone = rewrites
+            || write_set.delete_database
             || write_set.pages.len() > BATCH_PAGES
             || version.page_count() < base.page_count();
         let joins = !alone

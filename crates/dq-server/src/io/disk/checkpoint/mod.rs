@@ -59,6 +59,8 @@ pub struct Checkpoints<D: Disk> {
     state: Mutex<State>,
     /// Whether a checkpoint is held. The log writer reads this, and must not wait for the lock.
     is_any_held: Arc<AtomicBool>,
+    /// See [`Checkpoints::erase_free_slots`]. The event loop sets this, and must not wait for the lock.
+    is_erasure_wanted: AtomicBool,
     failed_sync: OnceLock<DiskError>,
 }
 
@@ -68,6 +70,8 @@ struct State {
     /// Deleted page files that versions still read.
     retired: Vec<PageFile>,
     held: BTreeMap<SnapshotName, Arc<Checkpoint>>,
+    /// The checkpoint before which values were deleted. While it is held, every slot is erased once it is free.
+    erasing_before: Option<SnapshotName>,
     /// The number of checkpoints that are being written.
     writers: usize,
     /// What each page file calls when it has a damaged slot.
@@ -98,6 +102,7 @@ impl<D: Disk> Checkpoints<D> {
             above,
             state: Mutex::default(),
             is_any_held: Arc::default(),
+            is_erasure_wanted: AtomicBool::new(false),
             failed_sync: OnceLock::new(),
         };
         match loaded {
@@ -225,6 +230,11 @@ impl<D: Disk> Checkpoints<D> {
         self.is_any_held.store(true, Ordering::Release);
     }
 
+    /// Has [`Checkpoints::tidy`] erase the slots of earlier checkpoints, including those that a reader still needs for a while.
+    pub(crate) fn erase_free_slots(&self) {
+        self.is_erasure_wanted.store(true, Ordering::Relaxed);
+    }
+
     /// Releases the checkpoints that have been deleted, and returns free slots to the file system. Without a checkpoint, it
     /// deletes the page file.
     pub fn tidy(&self) {
@@ -245,12 +255,19 @@ impl<D: Disk> Checkpoints<D> {
             }
         }
         state.retired.retain(|file| !file.is_unused());
+        if self.is_erasure_wanted.swap(false, Ordering::Relaxed) {
+            state.erasing_before = state.held.keys().next_back().copied();
+        }
+        let erases = (state.erasing_before).is_some_and(|name| state.held.contains_key(&name));
         let files = state.files();
         drop(state);
         for checkpoint in gone.into_values() {
             checkpoint.file.clone().discard(checkpoint);
         }
         files.iter().for_each(PageFile::trim);
+        if erases {
+            files.iter().for_each(PageFile::erase_free_slots);
+        }
     }
 
     /// Returns whether there was one. A file that cannot be deleted is only a waste of space.
