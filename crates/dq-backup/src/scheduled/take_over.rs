@@ -33,15 +33,6 @@ pub struct TakeOver {
 #[derive(PartialEq)]
 struct End(Option<Position>, Option<SystemTime>);
 
-/// What an address of the owner shows.
-#[derive(PartialEq)]
-enum Sign {
-    Writes,
-    /// The node there is part of the cluster that takes over.
-    Replaced,
-    Nothing,
-}
-
 impl TakeOver {
     /// Checks that `cluster` may take over a store. That can take a minute if the store has changed within the last one.
     ///
@@ -53,19 +44,14 @@ impl TakeOver {
             end: End::of(&*store)?,
             store,
         };
-        let mut is_replaced = false;
         if let Some(owner) = Owner::read(&*take_over.store)? {
-            is_replaced = true;
-            for address in owner.addresses() {
-                let sign =
-                    ask(cluster, address, &owner, &own, id.as_deref()).unwrap_or(Sign::Nothing);
-                if sign == Sign::Writes {
-                    return Err(take_over.refusal(&format!("its member {address} is running")));
-                }
-                is_replaced &= sign == Sign::Replaced;
+            let writes =
+                |it: &&str| writes_at(cluster, it, &owner, &own, id.as_deref()).unwrap_or(false);
+            if let Some(address) = owner.addresses().find(writes) {
+                return Err(take_over.refusal(&format!("its member {address} is running")));
             }
         }
-        take_over.watch(is_replaced)?;
+        take_over.watch()?;
         Ok(take_over)
     }
 
@@ -84,19 +70,16 @@ impl TakeOver {
         Ok(own.write(&*self.store)?)
     }
 
-    /// Waits for as long as a living writer could take to add to the store.
-    fn watch(&self, is_replaced: bool) -> Result<()> {
+    /// Waits for as long as a living writer could take to add to the store. The owner may be alive even if the new cluster has all
+    /// its addresses, since every Kubernetes has the same names.
+    fn watch(&self) -> Result<()> {
         let End(tick, backup) = self.end;
         let left = |time: SystemTime| {
             (HEARTBEAT + WATCH).saturating_sub(time.elapsed().unwrap_or_default())
         };
         let for_tick = tick.map(|it| left(it.time.into())).unwrap_or_default();
         let for_backup = backup.map(left).unwrap_or_default().min(WATCH);
-        let wait = for_backup.max(if is_replaced {
-            for_tick.min(WATCH)
-        } else {
-            for_tick
-        });
+        let wait = for_backup.max(for_tick);
         if wait > WATCH {
             let (store, seconds) = (&self.store, wait.as_secs());
             log::warn!("{store} has changed within the last minute: watching it for {seconds} s");
@@ -147,20 +130,20 @@ fn describe_at(cluster: &Cluster<'_>, address: &str) -> dq_client::Result<Owner>
 }
 
 /// Asks a member of `owner` whether its cluster backs up to the store with this id.
-fn ask(
+fn writes_at(
     cluster: &Cluster<'_>,
     address: &str,
     owner: &Owner,
     own: &Owner,
     store: Option<&str>,
-) -> dq_client::Result<Sign> {
+) -> dq_client::Result<bool> {
     let found = describe_at(cluster, address)?;
-    if own.check(&found).is_ok() {
-        return Ok(Sign::Replaced);
-    }
     // A node that is left over has no leader, and makes no backups.
-    if owner.check(&found).is_err() || cluster.leader_at(address)?.is_none() {
-        return Ok(Sign::Nothing);
+    if own.check(&found).is_ok()
+        || owner.check(&found).is_err()
+        || cluster.leader_at(address)?.is_none()
+    {
+        return Ok(false);
     }
     let host = cluster
         .status_at(address)?
@@ -170,9 +153,5 @@ fn ask(
         .backup_settings
         .and_then(|it| it.store)
         .or(host.backup_store);
-    Ok(if used.is_some() && used.as_deref() == store {
-        Sign::Writes
-    } else {
-        Sign::Nothing
-    })
+    Ok(used.is_some() && used.as_deref() == store)
 }

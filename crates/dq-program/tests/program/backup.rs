@@ -2,7 +2,7 @@
 
 use std::ffi::OsStr;
 use std::fs;
-use std::io::{self, Read};
+use std::io::{self, BufRead, Read};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -389,6 +389,37 @@ fn take_over_notices_an_owner_that_it_cannot_ask() {
         String::from_utf8_lossy(&output.stderr),
         "has just added to the backups"
     );
+}
+
+#[test]
+fn take_over_notices_a_quiet_owner_that_has_the_same_addresses() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let options = schedule(dir.path(), "1d", "2").with(&["--backup-changes-every=20ms"]);
+    let (old, new) = (testutil::start(Kind::Dq, options), single(&[]));
+    pool([&old], "app").run("CREATE TABLE t (a)");
+    wait_for(TIMEOUT, "a backup", || made(&old) >= 1);
+    let marker = dir.path().join("dq-cluster");
+    let owner = fs::read_to_string(&marker).expect("it is there");
+    fs::write(&marker, owner.replace(old.address(), new.address())).expect("written");
+    let mut restore = dq_server([
+        "restore",
+        "--latest",
+        "--take-over",
+        "--server",
+        new.address(),
+    ]);
+    let mut restore = restore
+        .arg(dir.path())
+        .stderr(Stdio::piped())
+        .spawn()
+        .expect("it starts");
+    let mut errors = io::BufReader::new(restore.stderr.take().expect("piped"))
+        .lines()
+        .map_while(Result::ok);
+    assert!(errors.any(|line| line.contains("watching it for")));
+    pool([&old], "app").run("INSERT INTO t VALUES (1)");
+    assert!(errors.any(|line| line.contains("has just added to the backups")));
+    assert!(!restore.wait().expect("it ends").success());
 }
 
 #[test]
