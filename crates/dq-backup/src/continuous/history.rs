@@ -150,7 +150,7 @@ impl History {
         let survey = self.survey(Some(time))?;
         let (covering, ended): (Vec<Period>, Vec<_>) =
             survey.periods.iter().partition(|it| time <= it.last.time);
-        let covering: Vec<_> = covering
+        let mut covering: Vec<_> = covering
             .iter()
             .filter_map(|it| Some((it.found?, it.last.time)))
             .collect();
@@ -158,12 +158,18 @@ impl History {
         if let Some((exact, _)) = covering.iter().find(|(it, _)| it.time == time) {
             return Ok(*exact);
         }
-        // Of two writers whose clocks both showed this time, only the first is sure to have nothing later.
+        // A later stream may be that of a restored cluster, beside which the replaced one has gone on writing for a while.
+        if let Some(later) = covering.iter().map(|(it, _)| it.run).max()
+            && !later.is_format_1()
+        {
+            covering.sort_by_key(|(it, _)| it.run.stream != later.stream);
+        }
+        // Of two writers of a stream whose clocks both showed this time, only the first is sure to have nothing later.
         if let [(first, end), others @ ..] = &covering[..] {
             // A leader takes its last tick a little after its successor has begun.
             for (other, _) in others.iter().filter(|_| end.since(time) > CONFIRMED_FOR) {
                 log::warn!(
-                    "two writers' clocks showed {time}, so the first one's state is restored: for the other, give --at {}",
+                    "two writers have stored a state of {time}: for the one that is not restored, give --at {}",
                     other.time
                 );
             }

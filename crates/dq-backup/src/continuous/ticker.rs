@@ -1,6 +1,6 @@
 //! Turns samples into ticks. During a run it never waits for the store, and pins only the versions of its last tick.
 //!
-//! A run ends when the term changes, the queue overflows or is damaged, the clock jumps, or samples fail for a while. The next run
+//! A run ends when the term changes, the queue overflows or is stuck, the clock jumps, or samples fail for a while. The next run
 //! always begins in the same way, from what the store has.
 
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
@@ -179,13 +179,11 @@ impl Ticker {
     /// Stores the ticks that have been taken.
     pub(crate) fn store(&self) -> Result<()> {
         let stored = self.queue.store(&self.context);
-        if self.queue.is_damaged() {
+        if self.queue.is_stuck() {
             // The next run takes the same changes from the databases again. No tick may be added in between.
             let (_begun, mut slot) = (lock(&self.begun), lock(&self.active));
-            if let Some(Position { time, .. }) = self.queue.discard_if_damaged() {
-                log::warn!(
-                    "changes are not backed up from {time} until the backup resumes: their file is damaged"
-                );
+            if let Some((Position { time, .. }, why)) = self.queue.discard_if_stuck() {
+                log::warn!("changes are not backed up from {time} until the backup resumes: {why}");
                 self.discards.fetch_add(1, SeqCst);
                 *slot = None;
             }

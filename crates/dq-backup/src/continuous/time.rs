@@ -26,7 +26,7 @@ impl Time {
     }
 
     /// Returns the first whole millisecond after this time.
-    pub(super) fn next(self) -> Time {
+    pub(crate) fn next(self) -> Time {
         Timestamp::from_millisecond(self.millis() + 1).map_or(self, Time)
     }
 

@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use dq_client::memory;
 use dq_client::spill::{Home, Spill};
@@ -23,6 +23,9 @@ const QUEUE_MAX: usize = 256 << 20;
 
 /// What a waiting object costs besides its content, in bytes.
 const OVERHEAD: usize = 256;
+
+/// After a failure, or a pause of this length, a restored cluster may have taken the store over.
+const PAUSE_MAX: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
@@ -41,8 +44,8 @@ pub(super) struct Queue {
     avoids_files: AtomicBool,
     waiting: Mutex<Waiting>,
     changed: Condvar,
-    /// Held by the thread that is storing the first object.
-    turn: Mutex<()>,
+    /// Held by the thread that is storing the first object. It has the time at which the last upload began, unless that failed.
+    turn: Mutex<Option<Instant>>,
 }
 
 #[derive(Default)]
@@ -51,8 +54,8 @@ struct Waiting {
     /// The size of the ticks among them, and the part of it that is in memory.
     bytes: usize,
     memory: usize,
-    /// Why the first one cannot be read back. Nothing after it may be stored.
-    damage: Option<Unavailable>,
+    /// Why the first one must not be stored, and hence none after it.
+    obstacle: Option<Unavailable>,
 }
 
 impl Queue {
@@ -134,21 +137,20 @@ impl Queue {
         self.changed.notify_all();
     }
 
-    /// Returns whether the first object cannot be read back.
-    pub(super) fn is_damaged(&self) -> bool {
-        lock(&self.waiting).damage.is_some()
+    /// Returns whether the first object can never be stored.
+    pub(super) fn is_stuck(&self) -> bool {
+        lock(&self.waiting).obstacle.is_some()
     }
 
-    /// Empties the queue if it is damaged, and returns the position of what was first.
-    pub(super) fn discard_if_damaged(&self) -> Option<Position> {
+    /// Empties the queue if it is stuck. Returns the position of what was first, and why that was not stored.
+    pub(super) fn discard_if_stuck(&self) -> Option<(Position, Unavailable)> {
         let mut waiting = lock(&self.waiting);
-        waiting.damage.take()?;
+        let why = waiting.obstacle.take()?;
         let lost = std::mem::take(&mut *waiting).objects;
-        self.avoids_files.store(true, Relaxed);
         self.changed.notify_all();
         drop(waiting);
         lock(&self.spill).release();
-        lost.front().map(|(_, position, _)| *position)
+        lost.front().map(|(_, position, _)| (*position, why))
     }
 
     /// Waits while the number of objects meets a condition. Returns the position of the first, if there is one.
@@ -167,9 +169,9 @@ impl Queue {
     pub(super) fn store(&self, context: &Context) -> Response<()> {
         let store = &*context.store;
         for _ in 0..self.len() {
-            let _turn = lock(&self.turn);
+            let mut last_upload = lock(&self.turn);
             let waiting = lock(&self.waiting);
-            waiting.damage.clone().map_or(Ok(()), Err)?;
+            waiting.obstacle.clone().map_or(Ok(()), Err)?;
             let Some((kind, position, object)) = waiting.objects.front().cloned() else {
                 break;
             };
@@ -178,10 +180,16 @@ impl Queue {
                 Kind::Tick => position.path(),
                 Kind::HashList => position.path_of_hashes(),
             };
-            let stored = self.put(store, &path, &object);
+            let (began, previous) = (Instant::now(), last_upload.take());
+            let stored = match previous {
+                Some(at) if began - at < PAUSE_MAX => Ok(()),
+                _ => self.check_owner(context),
+            };
+            let stored = stored.and_then(|()| self.put(store, &path, &object));
             // A file is only there for a moment if the store works. Otherwise it must not take a small disk from the node.
             lock(&self.spill).keep_free(stored.as_ref().map_or(FREE_MIN, |()| self.free_min));
             stored?;
+            *last_upload = Some(began);
             if kind == Kind::HashList
                 && let Err(error) = delete_old_lists(store, position)
             {
@@ -203,6 +211,15 @@ impl Queue {
         Ok(())
     }
 
+    /// Gives up the waiting objects if the store has another owner, whose history they would overlap.
+    fn check_owner(&self, context: &Context) -> Response<()> {
+        if !context.ownership.is_lost()? {
+            return Ok(());
+        }
+        let why = Unavailable("another cluster has taken the location over".to_owned());
+        Err(lock(&self.waiting).obstacle.insert(why).clone())
+    }
+
     /// Stores the first object, or finds that it is damaged.
     fn put(&self, store: &dyn Store, path: &str, object: &Object) -> Response<()> {
         let damage = OnceCell::new();
@@ -210,10 +227,11 @@ impl Queue {
             let part = object.read(range.start as usize..range.end as usize);
             part.map_err(|error| {
                 let why = format!("cannot read the file of waiting changes in {error}");
+                self.avoids_files.store(true, Relaxed);
                 damage.get_or_init(|| Unavailable(why)).clone()
             })
         });
-        stored.inspect_err(|_| lock(&self.waiting).damage = damage.into_inner())
+        stored.inspect_err(|_| lock(&self.waiting).obstacle = damage.into_inner())
     }
 }
 

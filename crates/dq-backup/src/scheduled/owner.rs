@@ -52,7 +52,7 @@ impl Owner {
         }
     }
 
-    pub(super) fn read(store: &dyn Store) -> Result<Option<Owner>> {
+    pub(super) fn read(store: &dyn Store) -> Response<Option<Owner>> {
         Ok(store
             .get(CLUSTER_FILE, SMALL)?
             .and_then(|content| Owner::decode(&content)))

@@ -20,6 +20,8 @@ pub(crate) struct Ownership {
     source: Arc<dyn Source>,
     /// Locked during each check, so that none overlaps with a new claim.
     known: Mutex<Known>,
+    /// The cluster that has last claimed the store through this writer.
+    claimant: Mutex<Option<Owner>>,
 }
 
 #[derive(Default)]
@@ -36,6 +38,7 @@ impl Ownership {
             store,
             source,
             known: Mutex::default(),
+            claimant: Mutex::default(),
         }
     }
 
@@ -60,7 +63,9 @@ impl Ownership {
                 id: format!("{:016x}", random()),
                 inherited: self.state_ahead()?,
             };
-            return Ok(own.write(store)?);
+            own.write(store)?;
+            *lock(&self.claimant) = Some(own);
+            return Ok(());
         };
         before.check(&own)?;
         self.check_log(&before, known)?;
@@ -71,7 +76,15 @@ impl Ownership {
         {
             log::warn!("cannot update the members in {CLUSTER_FILE}: {error}");
         }
+        *lock(&self.claimant) = Some(own);
         Ok(())
+    }
+
+    /// Returns whether another cluster has taken the store since the last claim. It asks only the store, so that a writer can
+    /// store the last changes of a cluster that is gone.
+    pub(crate) fn is_lost(&self) -> Response<bool> {
+        let both = Owner::read(&*self.store)?.zip(lock(&self.claimant).clone());
+        Ok(both.is_some_and(|(owner, own)| owner.check(&own).is_err()))
     }
 
     fn check_log(&self, owner: &Owner, known: &mut Known) -> Result<()> {

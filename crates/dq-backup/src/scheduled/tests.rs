@@ -499,6 +499,49 @@ fn writer_whose_log_has_gone_back_neither_writes_nor_deletes() {
 }
 
 #[test]
+fn waiting_ticks_are_stored_after_an_outage_unless_the_store_has_another_owner() {
+    for is_taken_over in [false, true] {
+        let (world, is_up) = (World::new(1), Arc::new(AtomicBool::new(true)));
+        let works = is_up.clone();
+        let writer = world.writer_with(DAILY, Box::new(move |_, _, _| works.load(SeqCst)));
+        writer.work(&world).expect("backed up");
+        is_up.store(false, SeqCst);
+        world.write();
+        writer.ticker().flush();
+        writer.ticker().store().expect_err("an outage");
+        if is_taken_over {
+            let successor = Owner::new(Some(ClusterId::new([2 << 16, 3])), Vec::new());
+            successor.write(&*world.link(healthy())).expect("written");
+        }
+        is_up.store(true, SeqCst);
+        let before = world.paths("");
+        assert_eq!(writer.ticker().store().is_err(), is_taken_over);
+        assert_eq!(world.paths("") == before, is_taken_over);
+        assert_eq!(writer.work(&world).is_err(), is_taken_over);
+    }
+}
+
+#[test]
+fn time_that_two_streams_cover_is_restored_from_the_later_one() {
+    let world = World::new(1);
+    let [replaced, successor] = [(); 2].map(|()| world.writer());
+    replaced.work(&world).expect("backed up");
+    // Without a hash list, the next writer begins a new stream.
+    lock(&world.objects).retain(|it, _| !it.starts_with("hashes/"));
+    successor.work(&world).expect("backed up");
+    let tick = |writer: &Process| {
+        std::thread::sleep(Duration::from_millis(3));
+        assert!(writer.ticker().flush());
+        writer.ticker().store().expect("stored");
+        writer.ticker().position().expect("a run")
+    };
+    let [expected, ..] = [&successor, &replaced, &successor].map(tick);
+    let store: Arc<dyn Store> = world.link(healthy());
+    let history = History::read(&store, &store.backups().expect("listed")).expect("read");
+    assert_eq!(history.at(expected.time.next()).expect("covered"), expected);
+}
+
+#[test]
 fn refusal_that_an_earlier_release_left_in_the_store_is_dropped() {
     let world = World::new(1);
     world.writer().work(&world).expect("backed up");
