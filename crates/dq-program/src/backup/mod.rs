@@ -112,12 +112,6 @@ impl Backup {
                 check_new_path(&self.path)?;
                 let vfs = Vfs::register()?;
                 let source = self.source.open(&vfs, &self.path, Damage::Refuse)?;
-                if names.is_empty() && !self.source.reads_all()? {
-                    writeln!(
-                        io::stderr(),
-                        "warning: the certificate may not read all databases, and the backup lacks any that it may not read"
-                    )?;
-                }
                 let (corrupt, unread) = self.write_directory(&vfs, &source, names)?;
                 (source, corrupt, unread)
             }
@@ -129,6 +123,12 @@ impl Backup {
                 None => "for a complete backup, stop a node and give its directory as --dir",
             };
             bail!("{path}: written, but without {unread}: {advice}");
+        }
+        if self.database.is_empty() && !self.source.reads_all()? {
+            bail!(
+                "{path}: written, but only with the databases that the certificate may read: name those with --database, \
+                 or use one that may read '*'"
+            );
         }
         match (corrupt, source.missing()) {
             (0, None) => Ok(()),

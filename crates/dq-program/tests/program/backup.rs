@@ -510,7 +510,7 @@ fn options_of_one_node_do_not_decide_for_the_cluster() {
 }
 
 #[test]
-fn backup_warns_if_its_certificate_may_not_read_everything() {
+fn backup_fails_if_its_certificate_may_not_read_everything() {
     let dir = tempfile::tempdir().expect("a directory");
     let run = |line: &str| dq_server(line.split(' ')).current_dir(&dir).streams();
     for line in [
@@ -535,14 +535,16 @@ fn backup_warns_if_its_certificate_may_not_read_everything() {
         .arg("CREATE TABLE t (a)")
         .current_dir(&dir)
         .succeeds();
-    for (name, warns) in [("one", true), ("node", false)] {
-        let (code, _, errors) = run(&format!("backup {} {name}", tls(name)));
-        assert_eq!(
-            (code, errors.contains("may not read all")),
-            (Some(0), warns),
-            "{errors}"
-        );
+    for (name, arguments, status) in [
+        ("one", "a", 1),
+        ("one", "--database app b", 0),
+        ("node", "c", 0),
+    ] {
+        let (code, _, errors) = run(&format!("backup {} {arguments}", tls(name)));
+        assert_eq!(code, Some(status), "{errors}");
+        assert_eq!(errors.contains("name those with --database"), status == 1);
     }
+    assert!(dir.path().join("a/app").exists());
 }
 
 #[track_caller]
