@@ -58,6 +58,7 @@ def scaling(box: Sandbox) -> None:
     assert {member.role for member in box.members().values()} == {"voter"}
     assert box.incarnations() == before, "scaling has restarted a pod"
     load.check("5 to 3 replicas")
+    assert "membersRemoved" in box.run("! helm upgrade dq scripts/package/chart --reuse-values --set replicas=1 2>&1")
 
     disk = "kubectl get pvc data-dq-0 -o jsonpath={.spec.volumeName}"
     lost = box.run(disk)
@@ -91,6 +92,28 @@ def http(box: Sandbox) -> None:
     box.run("kubectl apply -f -", page.listing("Run an application on a volume", "yaml"))
     box.run(f"kubectl delete pod {wait_for('the application runs', lambda: holder(1))}")
     wait_for("another pod runs it on the same files", lambda: holder(2))
+
+
+def dependency(box: Sandbox) -> None:
+    """The chart as part of an application's, whose pods are spread over the machines."""
+    add_backup_claim(box)
+    box.run("helm create shop; cp -rL scripts/package/chart shop/charts/dq")
+    box.run("cat >>shop/Chart.yaml", "dependencies: [{name: dq, version: '*', condition: dq.enabled}]\n")
+    box.run("cat >>shop/values.yaml", page.listing("Use the chart as a dependency", "yaml"))
+    values = {
+        "enabled": True,
+        "env": [{"name": "DQ_LOG_FORMAT", "value": "text"}, {"name": "TMPDIR", "value": "/scratch"}],
+        "extraVolumes": [{"name": "scratch", "emptyDir": {}}],
+        "extraVolumeMounts": [{"name": "scratch", "mountPath": "/scratch"}],
+        "backup": {"claimName": "dq-backups", "directory": "shop"},
+    }
+    box.run("helm install shop ./shop --set replicaCount=0 --values - --wait", json.dumps({"dq": values}))
+    box.members(name="shop-dq")
+    assert {pod["spec"]["nodeName"] for pod in box.pods("shop-dq").values()} == set(WORKERS)
+    assert box.run("kubectl get service shop -o jsonpath={.spec.ports[0].name}") == "http"
+    assert "INFO  dq_server" in box.run("kubectl logs shop-dq-0")
+    box.sql("CREATE TABLE note (text TEXT)", "shop-dq")
+    wait_for("there is a backup", lambda: "complete" in box.run("kubectl exec shop-dq-0 -- dq-server list-backups /backup"))
 
 
 def certificates(box: Sandbox) -> None:

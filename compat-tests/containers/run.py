@@ -40,6 +40,7 @@ SIDE_BY_SIDE: list[Scenario] = [
     on_kubernetes.backup,
     on_kubernetes.http,
     on_kubernetes.certificates,
+    on_kubernetes.dependency,
     on_podman.compose,
     on_podman.single_node,
 ]

@@ -64,7 +64,7 @@ spec:
     matchLabels: {app.kubernetes.io/name: "dq"}
   template:
     metadata:
-      labels: {app.kubernetes.io/name: "dq"}
+      labels: {"app.kubernetes.io/name":"dq"}
     spec:
       automountServiceAccountToken: false
       # Variables for other Services could be mistaken for options, which also start with DQ_.
@@ -78,15 +78,19 @@ spec:
         seccompProfile:
           type: RuntimeDefault
       terminationGracePeriodSeconds: 30
-      affinity:
-        podAntiAffinity:
-          # Only a preference, so that this also runs on one machine. In production, make it a requirement.
-          preferredDuringSchedulingIgnoredDuringExecution:
-            - weight: 100
-              podAffinityTerm:
-                topologyKey: kubernetes.io/hostname
-                labelSelector:
-                  matchLabels: {app.kubernetes.io/name: "dq"}
+      topologySpreadConstraints:
+        - topologyKey: topology.kubernetes.io/zone
+          maxSkew: 1
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels: {app.kubernetes.io/name: "dq"}
+        # Pods share a machine only once every machine that takes them has one.
+        - topologyKey: kubernetes.io/hostname
+          maxSkew: 1
+          whenUnsatisfiable: DoNotSchedule
+          nodeTaintsPolicy: Honor
+          labelSelector:
+            matchLabels: {app.kubernetes.io/name: "dq"}
       containers:
         - name: dq
           image: "registry.example/dq:0.10.0"
@@ -98,21 +102,29 @@ spec:
           args: [run]
           env:
             - name: NAMESPACE
-              valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
-            # For commands such as `dq-server status`.
-            - {name: DQ_SERVER, value: "dq.$(NAMESPACE).svc:9000"}
-            - {name: DQ_SECRET_FILE, value: /etc/dq/secret/secret}
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.namespace
+            - name: DQ_SERVER
+              value: dq.$(NAMESPACE).svc:9000
+            - name: DQ_SECRET_FILE
+              value: /etc/dq/secret/secret
             - name: POD
-              valueFrom: {fieldRef: {fieldPath: metadata.name}}
-            - {name: DQ_ADDRESS, value: "$(POD).dq.$(NAMESPACE).svc:9000"}
-            # Further pods join through these, so that scaling restarts none.
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.name
+            - name: DQ_ADDRESS
+              value: $(POD).dq.$(NAMESPACE).svc:9000
             - name: DQ_PEERS
               value: dq-0.dq.$(NAMESPACE).svc:9000,dq-1.dq.$(NAMESPACE).svc:9000,dq-2.dq.$(NAMESPACE).svc:9000
-            - {name: DQ_BIND, value: "0.0.0.0:9000"}
-            # A subdirectory, because the root of a volume may contain lost+found.
-            - {name: DQ_DIR, value: /data/dq}
-            - {name: DQ_METRICS, value: "0.0.0.0:9100"}
-            - {name: DQ_LOG_FORMAT, value: json}
+            - name: DQ_BIND
+              value: 0.0.0.0:9000
+            - name: DQ_DIR
+              value: /data/dq
+            - name: DQ_METRICS
+              value: 0.0.0.0:9100
+            - name: DQ_LOG_FORMAT
+              value: json
           ports:
             - {name: dq, containerPort: 9000}
             - {name: metrics, containerPort: 9100}

@@ -10,7 +10,7 @@ const REPOSITORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 const MANIFEST: &str = include_str!("../../../scripts/package/kubernetes.yaml");
 
 /// Values that work, and together reach every branch of the templates.
-const VALUES: [&str; 6] = [
+const VALUES: [&str; 7] = [
     "replicas=1,networkPolicy=false,antiAffinity=required,storage.className=fast,listen=[::],serviceAccountName=dq,\
      image.pullSecrets={pull},nodeSelector.disk=ssd,tolerations[0].key=db,podAnnotations.a=b,env[0].name=DQ_READS,env[0].value=lease",
     "tls.enabled=true,tls.secretName=own,tls.caSecretName=bundle,http.enabled=true,http.usersSecretName=users,backup.claimName=backups,restore.enabled=true",
@@ -19,6 +19,8 @@ const VALUES: [&str; 6] = [
      restore.enabled=true,restore.at=2026-12-29T14:03:07Z,restore.identitySecretName=key",
     "secretName=own,http.enabled=true,http.usersSecretName=users,http.passwordsWithoutTls=true,replicas=7,probes.readiness=/readyz",
     "embedded.enabled=true,embedded.command={/service},embedded.backsUp=true,backup.claimName=backups,metrics.podMonitor=true",
+    "fullnameOverride=db,antiAffinity=preferred,podLabels.team=a,clientNamespaces={shop},backup.claimName=backups,backup.directory=db,\
+     restore.enabled=true,extraVolumes[0].name=s3,extraVolumes[0].configMap.name=ca,extraVolumeMounts[0].name=s3,extraVolumeMounts[0].mountPath=/s3",
 ];
 
 fn helm(command: &str, values: &str) -> Command {
@@ -144,6 +146,51 @@ fn generated_secret_is_random_and_cannot_be_replaced() {
 }
 
 #[test]
+fn dependency_needs_a_name_and_then_uses_no_other() {
+    needs!("helm");
+    let dir = tempfile::tempdir().expect("a directory");
+    let script =
+        format!("helm create shop; cp -rL {REPOSITORY}/scripts/package/chart shop/charts/dq");
+    Command::new("sh")
+        .args(["-ec", &script])
+        .current_dir(&dir)
+        .succeeds();
+    let render = |values: &str| {
+        let values = values.split(',').map(|it| format!("--set=dq.{it}"));
+        let mut helm = Command::new("helm");
+        helm.args(["template", "shop", "./shop"])
+            .args(values)
+            .current_dir(&dir);
+        helm
+    };
+    render("enabled=true").fails_with("set dq.fullnameOverride");
+    let all = "enabled=true,fullnameOverride=db,http.enabled=true,tls.enabled=true,tls.certManager.issuerRef.name=ca,\
+               metrics.podMonitor=true,metrics.alerts=true,backup.claimName=backups,restore.enabled=true";
+    let rendered = [all, "fullnameOverride=db"]
+        .map(|it| render(it).succeeds())
+        .concat();
+    let objects = rendered.split("# Source: shop/");
+    let own = String::from_iter(objects.filter(|it| it.starts_with("charts/dq/")));
+    assert_contains!(
+        own,
+        "db-restore",
+        "db-secret",
+        "db-http",
+        "db-client",
+        "db-0.db."
+    );
+    assert!(!own.contains("shop"), "{own}");
+}
+
+#[test]
+fn variable_replaces_that_of_the_chart() {
+    needs!("helm");
+    let rendered = render("env[0].name=DQ_LOG_FORMAT,env[0].value=text");
+    assert_eq!(rendered.matches("DQ_LOG_FORMAT").count(), 1);
+    assert!(rendered.contains("value: text") && !rendered.contains("value: json"));
+}
+
+#[test]
 fn scaling_changes_no_pod() {
     needs!("helm");
     for replicas in ["0", "5"] {
@@ -163,6 +210,8 @@ fn values_that_cannot_work_are_refused_with_the_reason() {
         tls.enabled=true,tls.certManager.issuerRef.kind=Issuer: the issuer's name
         backup.url=s3://a/b,backup.claimName=c: two locations
         backup.url=/backup: s3://
+        backup.url=s3://a/b,backup.directory=c: set backup.claimName
+        fullnameOverride=my.db: becomes a host name
         restore.enabled=true: no location
         backup.encryptTo={key}: no location
         backup.claimName=a,restore.at=2026-12-29T14:03:07Z: set restore.enabled

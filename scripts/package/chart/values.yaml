@@ -1,4 +1,7 @@
-# docs/CONTAINERS.md explains how to use these. The release's name becomes the name of the StatefulSet and of its Service.
+# docs/CONTAINERS.md explains how to use these.
+
+# NAME, the name of the StatefulSet and of its Service. Default: the release's name. A dependency needs one. Another name is another cluster.
+fullnameOverride: ""
 
 image:
   repository: registry.example/dq
@@ -11,6 +14,8 @@ image:
 
 # Three pods survive the loss of one. Further ones are standbys, which can replace a voter.
 replicas: 3
+# Confirms, for a step from three or more pods to one or two, that the other members have been removed.
+membersRemoved: false
 
 # Kubernetes does not let an upgrade change these.
 storage:
@@ -23,8 +28,12 @@ resources:
   requests: {cpu: 500m, memory: 2Gi}
   limits: {memory: 2Gi}
 
-# Further variables, as in a container's `env`. Each option of `dq-server run` has one: --busy-timeout-ms is DQ_BUSY_TIMEOUT_MS.
+# Variables, as in a container's `env`, which override the chart's own. Each option of `dq-server run` has one: --busy-timeout-ms
+# is DQ_BUSY_TIMEOUT_MS.
 env: []
+# Further `volumes` of a pod and `volumeMounts` of its container, such as for the file in AWS_CA_BUNDLE.
+extraVolumes: []
+extraVolumeMounts: []
 
 # The address that the pods listen on. With IPv6, use "[::]".
 listen: 0.0.0.0
@@ -52,6 +61,8 @@ backup:
   url: ""
   # A volume claim that all pods can mount at once (ReadWriteMany).
   claimName: ""
+  # A directory on that claim, so that several releases can share it.
+  directory: ""
   # A Secret whose keys become variables, such as AWS_REGION, AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
   secretName: ""
   every: 1d
@@ -105,10 +116,12 @@ probes:
   # Default: /readyz for an embedded service. A server also has to have caught up, which a spare never has.
   readiness: ""
 
-# `preferred` lets pods share a machine if there are too few. In production, use `required`.
-antiAffinity: preferred
+# By default, pods share a machine only if there are too few. With `required` they never do, and with `preferred` whenever that
+# suits the scheduler. In all cases, they are spread over zones where possible.
+antiAffinity: ""
 nodeSelector: {}
 tolerations: []
+podLabels: {}
 podAnnotations: {}
 # For a role that gives access to S3.
 serviceAccountName: ""
@@ -123,3 +136,5 @@ podSecurityContext:
 
 # Admit only the cluster's own pods, and those with the label NAME-client: "true", to the nodes' port.
 networkPolicy: true
+# Other namespaces whose pods with that label are admitted too.
+clientNamespaces: []

@@ -1,6 +1,6 @@
 {{/* The variables that configure a node, in a server or in a service that embeds it. */}}
 {{- define "dq.nodeEnv" -}}
-{{- $name := .Release.Name }}
+{{- $name := include "dq.name" . }}
 {{- $peers := list }}
 {{- range until (int (min 3 (.Values.replicas | default 3))) }}
   {{- $peers = append $peers (printf "%s-%d.%s.$(NAMESPACE).svc:9000" $name . $name) }}

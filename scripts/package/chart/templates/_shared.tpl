@@ -1,6 +1,17 @@
+{{/*
+The name of the StatefulSet, and the beginning of all others. A dependency has no default: the release's name is the application's
+too, and any other would give a release that already has that name a new, empty cluster.
+*/}}
+{{- define "dq.name" -}}
+{{- if not (or .Values.fullnameOverride .Chart.IsRoot) }}
+  {{- fail (printf "as a dependency, dq needs a name of its own: set %s.fullnameOverride to %s-dq, or to %s if this release already runs dq" .Chart.Name .Release.Name .Release.Name) }}
+{{- end }}
+{{- .Values.fullnameOverride | default .Release.Name }}
+{{- end }}
+
 {{/* The one label of all objects, and the selector. It cannot change, because a StatefulSet's selector is immutable. */}}
 {{- define "dq.labels" -}}
-{app.kubernetes.io/name: {{ .Release.Name | quote }}}
+{app.kubernetes.io/name: {{ include "dq.name" . | quote }}}
 {{- end }}
 
 {{- define "dq.image" -}}
@@ -17,14 +28,14 @@
 {{- end }}
 
 {{- define "dq.tlsSecret" -}}
-{{ if .Values.tls.enabled }}{{ .Values.tls.secretName | default (printf "%s-tls" .Release.Name) }}{{ end }}
+{{ if .Values.tls.enabled }}{{ .Values.tls.secretName | default (printf "%s-tls" (include "dq.name" .)) }}{{ end }}
 {{- end }}
 
 {{/* The names by which clients reach the Service for HTTP, separated by commas, in the namespace that is given with the context. */}}
 {{- define "dq.httpNames" -}}
 {{- $names := list }}
 {{- range list "" ".NS" ".NS.svc" ".NS.svc.cluster.local" }}
-  {{- $names = append $names (printf "%s-http%s" $.root.Release.Name (replace "NS" $.namespace .)) }}
+  {{- $names = append $names (printf "%s-http%s" (include "dq.name" $.root) (replace "NS" $.namespace .)) }}
 {{- end }}
 {{- concat $names .root.Values.http.names | join "," }}
 {{- end }}
@@ -77,7 +88,7 @@ envFrom:
 - name: NAMESPACE
   valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
 # For commands such as `dq-server status`.
-- {name: DQ_SERVER, value: "{{ .Release.Name }}.$(NAMESPACE).svc:9000"}
+- {name: DQ_SERVER, value: "{{ include "dq.name" . }}.$(NAMESPACE).svc:9000"}
 {{- if .Values.tls.enabled }}
 - {name: DQ_TLS_CERT, value: /etc/dq/tls/tls.crt}
 - {name: DQ_TLS_KEY, value: /etc/dq/tls/tls.key}
@@ -88,6 +99,22 @@ envFrom:
 {{- if .Values.insecure }}
 - {name: DQ_INSECURE, value: "true"}
 {{- end }}
+{{- end }}
+
+{{/* A container's variables: the chart's `own`, as YAML, and those in `env`. Kubernetes refuses a name that occurs twice. */}}
+{{- define "dq.withEnv" -}}
+{{- $given := .root.Values.env | default list }}
+{{- $isGiven := dict }}
+{{- range $given }}
+  {{- $_ := set $isGiven .name (hasPrefix "DQ_" .name) }}
+{{- end }}
+{{- $kept := list }}
+{{- range fromYamlArray .own }}
+  {{- if not (get $isGiven .name) }}
+    {{- $kept = append $kept . }}
+  {{- end }}
+{{- end }}
+{{- concat $kept $given | toYaml }}
 {{- end }}
 
 {{- define "dq.mounts" -}}
@@ -101,7 +128,10 @@ envFrom:
 - {name: ca, mountPath: /etc/dq/ca, readOnly: true}
 {{- end }}
 {{- if .Values.backup.claimName }}
-- {name: backup, mountPath: /backup}
+- {name: backup, mountPath: /backup{{ with .Values.backup.directory }}, subPath: {{ quote . }}{{ end }}}
+{{- end }}
+{{- with .Values.extraVolumeMounts }}
+{{ toYaml . }}
 {{- end }}
 {{- end }}
 
@@ -113,7 +143,7 @@ envFrom:
 {{- else }}
 - name: secret
   # 0440, with the group in fsGroup. dq refuses a secret that all users can read.
-  secret: {secretName: {{ .Values.secretName | default (printf "%s-secret" .Release.Name) | quote }}, defaultMode: 288}
+  secret: {secretName: {{ .Values.secretName | default (printf "%s-secret" (include "dq.name" .)) | quote }}, defaultMode: 288}
 {{- end }}
 {{- with .Values.tls.caSecretName }}
 - name: ca
@@ -122,5 +152,8 @@ envFrom:
 {{- with .Values.backup.claimName }}
 - name: backup
   persistentVolumeClaim: {claimName: {{ quote . }}}
+{{- end }}
+{{- with .Values.extraVolumes }}
+{{ toYaml . }}
 {{- end }}
 {{- end }}

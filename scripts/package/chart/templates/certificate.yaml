@@ -2,7 +2,7 @@
 apiVersion: cert-manager.io/v1
 kind: Certificate
 metadata:
-  name: {{ quote $.Release.Name }}
+  name: {{ include "dq.name" $ | quote }}
   labels: {{ include "dq.labels" $ }}
 spec:
   secretName: {{ include "dq.tlsSecret" $ }}
@@ -13,7 +13,7 @@ spec:
   dnsNames:
     # All certificates of a cluster begin with the same name. This is the one that `dq-server cert` uses.
     - dq
-    - "*.{{ $.Release.Name }}.{{ $.Release.Namespace }}.svc"
+    - "*.{{ include "dq.name" $ }}.{{ $.Release.Namespace }}.svc"
     {{- if $.Values.http.enabled }}
     {{- range include "dq.httpNames" (dict "root" $ "namespace" $.Release.Namespace) | splitList "," }}
     - {{ quote . }}

@@ -1,6 +1,6 @@
 {{- /* Refuses values that cannot work, or that would silently do nothing. values.schema.json checks their names and types. */ -}}
-{{- if not (regexMatch "^[a-z][a-z0-9-]{0,51}$" .Release.Name) }}
-  {{- fail "the release's name becomes a host name: begin it with a letter, and use at most 52 letters, digits and hyphens" }}
+{{- if not (regexMatch "^[a-z][a-z0-9-]{0,51}$" (include "dq.name" .)) }}
+  {{- fail "the release's name, or fullnameOverride, becomes a host name: begin it with a letter, and use at most 52 letters, digits and hyphens" }}
 {{- end }}
 
 {{- with .Values }}
@@ -18,14 +18,20 @@
 {{- end }}
 
 {{- /* A pod with credentials could not reach the pods that are still running without. */}}
-{{- $running := lookup "apps/v1" "StatefulSet" $.Release.Namespace $.Release.Name }}
+{{- $running := lookup "apps/v1" "StatefulSet" $.Release.Namespace (include "dq.name" $) }}
 {{- if and $running $running.spec.replicas (not .insecure) (not (regexMatch "DQ_(SECRET|TLS_CERT)" (toJson $running.spec.template))) }}
   {{- fail "the running cluster has no credentials: upgrade with insecure=true, give the applications the Secret, and then upgrade with insecure=false" }}
+{{- end }}
+
+{{- if and $running (ge (int $running.spec.replicas) 3) (has (int .replicas) (list 1 2)) (not .membersRemoved) }}
+  {{- fail "the pods that would stop are voters: remove them with `dq-server member remove`, and then set membersRemoved=true" }}
 {{- end }}
 
 {{- $location := include "dq.backupLocation" $ }}
 {{- if and .backup.url .backup.claimName }}
   {{- fail "backups have two locations: set only one of backup.url and backup.claimName" }}
+{{- else if and .backup.directory (not .backup.claimName) }}
+  {{- fail "backup.directory is a directory on a claim: set backup.claimName, or put the prefix into backup.url" }}
 {{- else if and (not $location) (or .restore.enabled .backup.secretName .backup.encryptTo .backup.compress) }}
   {{- fail "backups have no location: set backup.url or backup.claimName" }}
 {{- else if and (not .restore.enabled) (or .restore.at .restore.identitySecretName) }}

@@ -1,9 +1,9 @@
-{{- $labels := merge (dict "app.kubernetes.io/name" .Release.Name) .Values.metrics.labels }}
+{{- $labels := merge (dict "app.kubernetes.io/name" (include "dq.name" .)) .Values.metrics.labels }}
 {{- if .Values.metrics.podMonitor }}
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
 metadata:
-  name: {{ quote .Release.Name }}
+  name: {{ include "dq.name" . | quote }}
   labels: {{ toJson $labels }}
 spec:
   selector:
@@ -12,7 +12,7 @@ spec:
     - port: {{ include "dq.metricsPort" . }}
       relabelings:
         # The alerts expect one job for each cluster, named dq-SOMETHING, and instances that keep their names when they restart.
-        - {targetLabel: job, replacement: dq-{{ .Release.Namespace }}-{{ .Release.Name }}}
+        - {targetLabel: job, replacement: dq-{{ .Release.Namespace }}-{{ include "dq.name" . }}}
         - {targetLabel: instance, sourceLabels: [__meta_kubernetes_pod_name]}
 {{- end }}
 {{- if .Values.metrics.alerts }}
@@ -20,7 +20,7 @@ spec:
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata:
-  name: {{ quote .Release.Name }}
+  name: {{ include "dq.name" . | quote }}
   labels: {{ toJson $labels }}
 spec:
   {{- .Files.Get "alerts.yml" | fromYaml | toYaml | nindent 2 }}

@@ -1,7 +1,7 @@
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
-  name: {{ quote .Release.Name }}
+  name: {{ include "dq.name" . | quote }}
   labels: {{ include "dq.labels" . }}
 spec:
   maxUnavailable: 1
@@ -15,7 +15,7 @@ spec:
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
-  name: {{ quote .Release.Name }}
+  name: {{ include "dq.name" . | quote }}
   labels: {{ include "dq.labels" . }}
 spec:
   podSelector:
@@ -31,7 +31,13 @@ spec:
         - podSelector:
             matchLabels: {{ include "dq.labels" . }}
         - podSelector:
-            matchLabels: { {{- .Release.Name }}-client: "true"}
+            matchLabels: { {{- include "dq.name" . }}-client: "true"}
+        {{- range .Values.clientNamespaces }}
+        - namespaceSelector:
+            matchLabels: {kubernetes.io/metadata.name: {{ quote . }}}
+          podSelector:
+            matchLabels: { {{- include "dq.name" $ }}-client: "true"}
+        {{- end }}
     {{- if not .Values.embedded.enabled }}
     - ports: [{port: 9100}]
     {{- end }}

@@ -1,8 +1,10 @@
 {{- if .Values.restore.enabled }}
+{{- /* `env` may include settings for S3. */}}
+{{- $env := include "dq.withEnv" (dict "root" . "own" (include "dq.env" .)) }}
 apiVersion: batch/v1
 kind: Job
 metadata:
-  name: {{ .Release.Name }}-restore
+  name: {{ include "dq.name" . }}-restore
   labels: {{ include "dq.labels" . }}
   annotations:
     # `helm install` waits for this Job, and an upgrade does not repeat it.
@@ -12,7 +14,8 @@ spec:
   backoffLimit: 4
   template:
     metadata:
-      labels: { {{- .Release.Name }}-client: "true"}
+      {{- $client := dict (printf "%s-client" (include "dq.name" .)) "true" }}
+      labels: {{ merge $client (.Values.podLabels | default dict) | toJson }}
     spec:
       {{- include "dq.pod" . | nindent 6 }}
       restartPolicy: Never
@@ -21,7 +24,7 @@ spec:
           {{- include "dq.container" . | nindent 10 }}
           command: [/usr/bin/dq-server, status, --wait, 10m]
           env:
-            {{- include "dq.env" . | nindent 12 }}
+            {{- $env | nindent 12 }}
           volumeMounts:
             {{- include "dq.mounts" . | nindent 12 }}
       containers:
@@ -36,11 +39,7 @@ spec:
             - --take-over
             - {{ include "dq.backupLocation" . | quote }}
           env:
-            {{- include "dq.env" . | nindent 12 }}
-            {{- /* They may include settings for S3. */}}
-            {{- with .Values.env }}
-            {{- toYaml . | nindent 12 }}
-            {{- end }}
+            {{- $env | nindent 12 }}
           resources: {{ toJson .Values.resources }}
           volumeMounts:
             {{- include "dq.mounts" . | nindent 12 }}

@@ -1,5 +1,5 @@
 {{- if not (or .Values.tls.enabled .Values.secretName) }}
-{{- $name := printf "%s-secret" .Release.Name }}
+{{- $name := printf "%s-secret" (include "dq.name" .) }}
 apiVersion: v1
 kind: Secret
 metadata:

@@ -1,7 +1,7 @@
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ quote .Release.Name }}
+  name: {{ include "dq.name" . | quote }}
   labels: {{ include "dq.labels" . }}
 spec:
   clusterIP: None
@@ -18,7 +18,7 @@ spec:
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ .Release.Name }}-http
+  name: {{ include "dq.name" . }}-http
   labels: {{ include "dq.labels" . }}
 spec:
   type: {{ .Values.http.serviceType }}

@@ -1,10 +1,10 @@
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
-  name: {{ quote .Release.Name }}
+  name: {{ include "dq.name" . | quote }}
   labels: {{ include "dq.labels" . }}
 spec:
-  serviceName: {{ quote .Release.Name }}
+  serviceName: {{ include "dq.name" . | quote }}
   replicas: {{ .Values.replicas }}
   # The default starts a pod only after the previous one is ready, but no pod becomes ready on its own.
   podManagementPolicy: Parallel
@@ -12,13 +12,28 @@ spec:
     matchLabels: {{ include "dq.labels" . }}
   template:
     metadata:
-      labels: {{ include "dq.labels" . }}
+      labels: {{ merge (include "dq.labels" . | fromYaml) (.Values.podLabels | default dict) | toJson }}
       {{- with .Values.podAnnotations }}
       annotations: {{ toJson . }}
       {{- end }}
     spec:
       {{- include "dq.pod" . | nindent 6 }}
       terminationGracePeriodSeconds: {{ if include "dq.hasHttp" . }}40{{ else }}30{{ end }}
+      topologySpreadConstraints:
+        - topologyKey: topology.kubernetes.io/zone
+          maxSkew: 1
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels: {{ include "dq.labels" . }}
+      {{- if not .Values.antiAffinity }}
+        # Pods share a machine only once every machine that takes them has one.
+        - topologyKey: kubernetes.io/hostname
+          maxSkew: 1
+          whenUnsatisfiable: DoNotSchedule
+          nodeTaintsPolicy: Honor
+          labelSelector:
+            matchLabels: {{ include "dq.labels" . }}
+      {{- else }}
       affinity:
         podAntiAffinity:
           {{- if eq .Values.antiAffinity "required" }}
@@ -27,7 +42,6 @@ spec:
               labelSelector:
                 matchLabels: {{ include "dq.labels" . }}
           {{- else }}
-          # Only a preference, so that this also runs on one machine. In production, make it a requirement.
           preferredDuringSchedulingIgnoredDuringExecution:
             - weight: 100
               podAffinityTerm:
@@ -35,6 +49,7 @@ spec:
                 labelSelector:
                   matchLabels: {{ include "dq.labels" . }}
           {{- end }}
+      {{- end }}
       containers:
         - name: dq
           {{- include "dq.container" . | nindent 10 }}
@@ -46,11 +61,8 @@ spec:
           command: {{ toJson .Values.embedded.command }}
           {{- end }}
           env:
-            {{- include "dq.env" . | nindent 12 }}
-            {{- include "dq.nodeEnv" . | nindent 12 }}
-            {{- with .Values.env }}
-            {{- toYaml . | nindent 12 }}
-            {{- end }}
+            {{- $own := printf "%s\n%s" (include "dq.env" .) (include "dq.nodeEnv" .) }}
+            {{- include "dq.withEnv" (dict "root" . "own" $own) | nindent 12 }}
           ports:
             - {name: dq, containerPort: 9000}
             {{- if not .Values.embedded.enabled }}
