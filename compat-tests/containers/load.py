@@ -46,10 +46,8 @@ class Load:
         env: list[kubernetes.Object] = [{"name": name, "value": str(box.directory / file)} for name, file in files.items()]
         if secret and not tls:
             env.append({"name": "DQ_SECRET", "valueFrom": {"secretKeyRef": {"name": secret, "key": "secret"}}})
-        writers = [
-            {"name": way, "command": [f"{PROGRAMS}/writer", f"{self.pod}-{way}", *WAYS[way]], "env": env if way == "client" else []}
-            for way in ways
-        ]
+        commands = {way: [f"{PROGRAMS}/writer", f"{self.pod}-{way}", *WAYS[way]] for way in ways}
+        writers = [{"name": way, "command": commands[way], "env": env if way == "client" else []} for way in ways]
         pod = json.dumps(kubernetes.core("Pod", self.pod, kubernetes.host_program(worker, writers)))
         if "proxy" in ways:
             sidecar = page.listing("Connect an application", "yaml")

@@ -110,6 +110,7 @@ fn the_manual_has_no_program_without_a_test() {
             "rust",
             "toml",
             "yaml",
+            "yaml",
             "yaml"
         ]
     );

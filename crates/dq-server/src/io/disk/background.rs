@@ -167,7 +167,6 @@ impl Background {
             meta,
             databases,
             trailing,
-            erases,
         } = snapshot;
         let index = meta.index;
         log::info!("writing snapshot {index} before stopping");
@@ -177,16 +176,8 @@ impl Background {
         if let Ok(publish) = written {
             log.queue().push(publish);
             // A node that is restarted often may never take a regular snapshot.
-            log.prune(index, trailing, erases);
-            if erases {
-                self.erase_free_slots();
-            }
+            log.prune(index, trailing);
         }
-    }
-
-    /// See [`Checkpoints::erase_free_slots`].
-    pub(crate) fn erase_free_slots(&self) {
-        self.checkpoints.erase_free_slots();
     }
 
     /// Makes a new lease bound durable. The node waits for the report before requesting another.

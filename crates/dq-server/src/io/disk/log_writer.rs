@@ -87,12 +87,11 @@ impl LogWriterThread {
     }
 
     /// Queues the removal of the files that a snapshot has replaced. While the node runs, Raft requests this.
-    pub(crate) fn prune(&mut self, snapshot_index: u64, trailing: u64, erases: bool) {
-        let mut ops = vec![DiskOp::Prune {
+    pub(crate) fn prune(&mut self, snapshot_index: u64, trailing: u64) {
+        let ops = vec![DiskOp::Prune {
             snapshot_index,
             trailing,
         }];
-        ops.extend(erases.then_some(DiskOp::RemoveOlderSnapshots));
         let id = self.asked + 1;
         self.persist(Persist { id, ops });
     }

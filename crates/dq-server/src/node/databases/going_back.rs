@@ -7,7 +7,6 @@
 use dq_raft::SnapshotMeta;
 
 use super::apply::Databases;
-use super::snapshots::FINAL_BYTES_MAX;
 use crate::node::Replica;
 
 /// A snapshot to write after the node has stopped.
@@ -16,8 +15,6 @@ pub(crate) struct FinalSnapshot {
     pub(crate) databases: Databases,
     /// How many of the entries that it covers stay in the log.
     pub(crate) trailing: u64,
-    /// Older files have deleted values, and go too.
-    pub(crate) erases: bool,
 }
 
 impl Replica {
@@ -32,25 +29,21 @@ impl Replica {
         self.databases.snapshots.is_awaited_by_stop()
     }
 
-    /// Returns the snapshot that C dqlite would need, if any, that erases deleted values, or that any start needs because a
-    /// file is damaged or the page file has been deleted. Call this after a clean stop.
+    /// Returns the snapshot that C dqlite would need, if any, or that any start needs because a file is damaged or the page
+    /// file has been deleted. Call this after a clean stop.
     pub(crate) fn final_snapshot(&mut self, is_checkpoint_lost: bool) -> Option<FinalSnapshot> {
         if !self.databases.unfinished.is_none() {
             return None;
         }
         let (applied, bytes) = (self.databases.applied, self.databases.bytes());
         let snapshots = &self.databases.snapshots;
-        let trailing = snapshots.final_trailing(&self.settings, applied, bytes, is_checkpoint_lost);
-        // The next start would not know about a rewrite that a snapshot covers.
-        let erases =
-            self.databases.erasure.is_pending() && (trailing.is_some() || bytes <= FINAL_BYTES_MAX);
-        let trailing = erases.then_some(0).or(trailing)?;
+        let trailing =
+            snapshots.final_trailing(&self.settings, applied, bytes, is_checkpoint_lost)?;
         let (meta, databases) = self.begin_snapshot(applied)?;
         Some(FinalSnapshot {
             meta,
             databases,
             trailing,
-            erases,
         })
     }
 

@@ -25,8 +25,8 @@ const SNAPSHOT_LOG_BYTES: u64 = 64 << 20;
 /// The least time between two snapshots for shrunken databases. With `auto_vacuum`, every commit may shrink one.
 const SHRINK_INTERVAL_MS: u64 = 60_000;
 
-/// The most data that a stopping node writes by choice. Service managers kill a process that takes too long to stop.
-pub(crate) const FINAL_BYTES_MAX: u64 = 1 << 30;
+/// The most data that a stopping node writes for C dqlite. Service managers kill a process that takes too long to stop.
+const FINAL_BYTES_MAX: u64 = 1 << 30;
 
 /// A stopping node finishes a snapshot of this much data, which takes no longer than the rest of the stop.
 const SMALL_BYTES_MAX: u64 = 16 << 20;
