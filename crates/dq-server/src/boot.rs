@@ -23,6 +23,7 @@ use crate::config::Settings;
 use crate::handle::StartError;
 use crate::io::disk::checkpoint::list::{self, Opener};
 use crate::io::disk::checkpoint::{Checkpoint, Checkpoints, hard_links, name_of};
+use crate::io::disk::erasure_marker;
 use crate::io::disk::lease_file;
 use crate::node::databases::apply::Databases;
 use crate::node::{Replica, Start};
@@ -74,6 +75,7 @@ pub struct Loaded<D: Disk> {
     databases: Databases,
     snapshot: Option<SnapshotMeta>,
     is_checkpoint: bool,
+    is_erasing: bool,
     has_crashed: bool,
     checkpoint: Option<(SnapshotName, Checkpoint)>,
 }
@@ -181,6 +183,7 @@ impl Boot<'_> {
             cluster,
             databases,
             is_checkpoint: checkpoint.is_some(),
+            is_erasing: erasure_marker::is_in(dir.disk()),
             has_crashed,
             checkpoint,
             snapshot: recovered.snapshot.clone(),
@@ -266,6 +269,9 @@ impl<D: Disk> Loaded<D> {
         }
         if self.is_checkpoint {
             machine.loaded_checkpoint();
+        }
+        if self.is_erasing {
+            machine.resume_erasure();
         }
         if let Some(rebuild) = self.rebuild {
             machine.resume_rebuild(rebuild.goal);

@@ -6,7 +6,7 @@ use std::time::Duration;
 use dq_blackbox::directory;
 use dq_blackbox::servers::{Kind, Options, Server};
 use dq_blackbox::testutil::{
-    Sql, TIMEOUT, leader_of, pool, retry, start, start_all, voters, wait_until_current,
+    Sql, TIMEOUT, leader_of, pool, retry, start, start_all, voters, wait_for, wait_until_current,
 };
 use dq_client::Pool;
 
@@ -93,23 +93,40 @@ fn deleted_database_leaves_the_slots_between_those_of_another() {
 }
 
 #[test]
-fn erasure_outlasts_a_crash_and_ends_with_a_clean_stop() {
-    let mut server = start(Kind::Dq, Options::default());
-    let app = pool([&server], "app");
+fn erasure_outlasts_a_crash_after_a_snapshot_has_covered_its_entry() {
+    let mut servers = voters(&[Kind::Dq; 3], &Options::default());
+    let app = pool(&servers, "app");
     store_value(&app);
-    // The statements around it could share its entry.
-    app.run(
-        "DELETE FROM cards WHERE number <> 'kept'; CREATE TABLE a (n); VACUUM; CREATE TABLE b (n)",
-    );
-    server.kill().expect("killed");
-    server.start_again().expect("it starts");
-    assert_eq!(app.rows::<String>("SELECT number FROM cards"), ["kept"]);
-    server.stop().expect("it stops");
-    assert_eq!(check_is_erased(&server), Ok(()));
+    let leader = leader_of(&servers);
+    // The leader keeps its log for this one for a while.
+    servers[(leader + 1) % 3].kill().expect("killed");
+    app.run("CREATE TABLE u AS SELECT zeroblob(99999); DROP TABLE u");
+    app.run("DELETE FROM cards WHERE number <> 'kept'; VACUUM");
+    let dir = servers[leader].data_dir();
+    wait_for(TIMEOUT, "a snapshot", || {
+        !directory::snapshots(&dir).is_empty() && dir.join("dq-erasing").exists()
+    });
+    servers[leader].kill().expect("killed");
+    assert!(check_is_erased(&servers[leader]).is_err());
+    for at in [leader, (leader + 1) % 3] {
+        servers[at].start_again().expect("it starts");
+    }
+    retry(LIMIT, || servers.iter().try_for_each(check_is_erased));
+    wait_for(TIMEOUT, "the end", || !dir.join("dq-erasing").exists());
 }
 
 #[test]
-fn ordinary_schema_changes_cost_no_snapshot() {
+fn vacuum_is_recognised_among_other_statements() {
+    let mut server = start(Kind::Dq, Options::default());
+    let app = pool([&server], "app");
+    store_value(&app);
+    app.run("CREATE TABLE a (n); VACUUM; CREATE TABLE b (n)");
+    server.stop().expect("it stops");
+    assert!(server.data_dir().join("dq-erasing").exists());
+}
+
+#[test]
+fn ordinary_schema_changes_are_not_taken_for_a_vacuum() {
     let mut server = start(Kind::Dq, Options::default());
     let app = pool([&server], "app");
     app.run("CREATE TABLE migration (name)");
@@ -117,5 +134,5 @@ fn ordinary_schema_changes_cost_no_snapshot() {
     app.run("BEGIN; CREATE TABLE t (a); INSERT INTO migration VALUES ('t'); COMMIT");
     app.run("CREATE INDEX i ON t (a); ALTER TABLE t ADD b; DROP TABLE t");
     server.stop().expect("it stops");
-    assert_eq!(directory::snapshots(&server.data_dir()), [""; 0]);
+    assert!(!server.data_dir().join("dq-erasing").exists());
 }

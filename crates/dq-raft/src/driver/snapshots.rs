@@ -28,8 +28,7 @@ impl Driver {
         self.compact(meta, trailing, needed);
     }
 
-    /// Deletes the entries up to `index`, which the newest snapshot covers, and all older snapshots. A follower that needs those
-    /// entries is sent the snapshot.
+    /// Deletes the entries up to `index`, which the newest snapshot covers, and all older snapshots.
     pub fn erase_through(&mut self, index: u64) {
         if !self.failed && self.compact_through(index) {
             self.persist(vec![DiskOp::RemoveOlderSnapshots]);
@@ -123,19 +122,15 @@ impl Driver {
         prs.iter().filter_map(|(_, it)| needed(it)).min()
     }
 
-    /// Returns the lowest match index of any member that replicates the log, if this node leads.
-    pub fn lowest_match(&self) -> Option<u64> {
-        self.leadership?;
-        self.raw.raft.prs().iter().map(|(_, it)| it.matched).min()
-    }
-
     /// Returns the lowest match index among the followers heard from within an election timeout.
     pub(super) fn needed_by_followers(&self) -> Option<u64> {
+        self.needed_within(self.options.election_timeout_ms)
+    }
+
+    /// Returns the lowest match index among the followers heard from within this time, if this node leads.
+    pub fn needed_within(&self, ms: u64) -> Option<u64> {
         self.leadership?;
-        let since = self
-            .clock
-            .now()
-            .saturating_sub(self.options.election_timeout_ms);
+        let since = self.clock.now().saturating_sub(ms);
         let live = |id: u64| self.contacts.get(&id).is_some_and(|at| *at >= since);
         let prs = self.raw.raft.prs();
         prs.iter()

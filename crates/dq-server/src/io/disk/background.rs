@@ -14,6 +14,7 @@ use dq_raft::{Compression, FsDisk, LogRange, LogReader, SnapshotMeta};
 
 use super::checkpoint::Checkpoints;
 use super::checkpoint::repair::Repairer;
+use super::erasure_marker::ErasureMarker;
 use super::file_scrubber::FileScrubber;
 use super::housekeeping;
 use super::log_writer::{LogQueue, LogWriterThread};
@@ -46,6 +47,7 @@ pub(crate) struct Background {
     pub(crate) host: Arc<Host>,
     pub(crate) repairer: Repairer,
     scrubber: Arc<FileScrubber>,
+    erasure: Arc<ErasureMarker>,
     pub(crate) loader: PageLoader,
     /// Threads that store the lease bound and the cluster identity. Some may have finished.
     storing: Vec<JoinHandle<()>>,
@@ -93,6 +95,7 @@ impl Background {
                 mailbox.clone(),
             ),
             scrubber,
+            erasure: Arc::new(ErasureMarker::new(disk.clone())),
             loader: PageLoader::new(mailbox.clone()),
             disk,
             checkpoints,
@@ -180,6 +183,11 @@ impl Background {
         }
     }
 
+    /// See [`Checkpoints::erase_free_slots`].
+    pub(crate) fn erase_free_slots(&self) {
+        self.checkpoints.erase_free_slots();
+    }
+
     /// Makes a new lease bound durable. The node waits for the report before requesting another.
     pub(crate) fn store_lease(&mut self, bound_ms: u64) {
         let (disk, mailbox) = (self.disk.clone(), self.mailbox.clone());
@@ -206,11 +214,20 @@ impl Background {
     }
 
     /// Starts a round of housekeeping on another thread. The caller waits for its host report before starting another.
-    pub(crate) fn start_housekeeping(&self) {
+    pub(crate) fn start_housekeeping(&self, is_erasing: bool) {
         let (host, mailbox) = (Arc::clone(&self.host), self.mailbox.clone());
         let checkpoints = Arc::clone(&self.checkpoints);
         let scrubber = Arc::clone(&self.scrubber);
-        let round = move || housekeeping::run(&checkpoints, &scrubber, &host, &mailbox);
+        let erasure = Arc::clone(&self.erasure);
+        let round = move || {
+            housekeeping::run(
+                &checkpoints,
+                (&erasure, is_erasing),
+                &scrubber,
+                &host,
+                &mailbox,
+            );
+        };
         if let Err(error) = threads::spawn("dq-housekeeping", &self.mailbox, round) {
             log::debug!("cannot start a thread for housekeeping: {error}");
         }
@@ -270,11 +287,15 @@ impl Background {
         }
     }
 
-    /// Ends all changes to the page file, once the log writer has stopped. A failed disk is left untouched.
-    pub(crate) fn close(&self, is_healthy: bool) {
+    /// Ends all changes to the directory, once the log writer has stopped. A failed disk is left untouched.
+    pub(crate) fn close(&self, is_healthy: bool, is_erasing: bool) {
         if is_healthy {
             self.checkpoints.tidy();
         }
+        if is_healthy && !self.is_emptied() {
+            self.erasure.set(is_erasing);
+        }
+        self.erasure.close();
         self.checkpoints.close();
     }
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use dq_raft::FsDisk;
 
 use super::checkpoint::Checkpoints;
+use super::erasure_marker::ErasureMarker;
 use super::file_scrubber::FileScrubber;
 use crate::io::mailbox::{Mail, Mailbox};
 use crate::io::sys::host::Host;
@@ -13,6 +14,7 @@ use crate::node::Input;
 /// Frees the slots that no checkpoint needs, looks for files that have been deleted or damaged, and ends with a host report.
 pub(super) fn run(
     checkpoints: &Checkpoints<FsDisk>,
+    (erasure, is_erasing): (&ErasureMarker, bool),
     scrubber: &Arc<FileScrubber>,
     host: &Host,
     mailbox: &Mailbox,
@@ -22,6 +24,7 @@ pub(super) fn run(
     if host.is_emptied() {
         mailbox.report(Input::DirectoryEmptied);
     } else {
+        erasure.set(is_erasing);
         if let Some(index) = checkpoints.lost() {
             mailbox.report(Input::SnapshotUnreadable(index));
         }

@@ -3,6 +3,7 @@
 pub(crate) mod background;
 pub mod checkpoint;
 pub mod directory;
+pub(crate) mod erasure_marker;
 mod file_scrubber;
 mod housekeeping;
 pub mod lease_file;

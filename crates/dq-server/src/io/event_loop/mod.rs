@@ -133,6 +133,8 @@ pub(crate) struct EventLoop {
     next_housekeeping: u64,
     /// It is also due after the log write that brings the total bytes logged to this number.
     housekeeping_at_bytes: u64,
+    /// Whether an erasure was pending at the last round, which has recorded that.
+    was_erasing: bool,
     scratch: Vec<u8>,
     stopped: Option<Result<(), LoopError>>,
     metrics: ShellMetrics,
@@ -211,6 +213,7 @@ impl EventLoop {
             transferring: Vec::new(),
             next_housekeeping: 0,
             housekeeping_at_bytes: 0,
+            was_erasing: false,
             scratch: vec![0; READ_BYTES],
             stopped: None,
             metrics: ShellMetrics::default(),
@@ -431,10 +434,12 @@ impl EventLoop {
         let held = self.parts.node.held_bytes();
         self.heap.trim_after_peak(self.sockets.len(), held);
         // No timer is needed, because heartbeats wake the loop. If the disk hangs, no further round starts.
-        if self.next_housekeeping <= now {
-            self.next_housekeeping = u64::MAX;
+        let is_erasing = self.parts.node.is_erasure_pending();
+        let has_news = is_erasing != self.was_erasing && self.next_housekeeping != u64::MAX;
+        if self.next_housekeeping <= now || has_news {
+            (self.next_housekeeping, self.was_erasing) = (u64::MAX, is_erasing);
             self.housekeeping_at_bytes = self.metrics.log_bytes + mail::HOUSEKEEPING_LOG_BYTES;
-            self.parts.background.start_housekeeping();
+            self.parts.background.start_housekeeping(is_erasing);
         }
     }
 
@@ -531,9 +536,10 @@ impl EventLoop {
             Ok(closed) => closed.map_err(LoopError::Disk),
             Err(_) => Err(LoopError::LogWriterPanicked),
         };
-        self.parts
-            .background
-            .close(result.is_ok() && closed.is_ok());
+        self.parts.background.close(
+            result.is_ok() && closed.is_ok(),
+            self.parts.node.is_erasure_pending(),
+        );
         // Unlock the directory last, once the log writer is done with it.
         drop(self.parts.dir);
         result.and(closed).map(|()| kept)

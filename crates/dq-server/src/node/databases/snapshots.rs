@@ -12,7 +12,7 @@ use super::apply::{Databases, Unfinished, data_bytes};
 use super::outcomes::Outcomes;
 use super::{Database, total_bytes};
 use crate::node::{Output, Replica};
-pub(crate) use policy::{FINAL_BYTES_MAX, Snapshots};
+pub(crate) use policy::Snapshots;
 
 pub(crate) mod erasure;
 mod policy;
@@ -112,7 +112,7 @@ impl Replica {
         }
         let index = meta.index;
         self.raft.driver.snapshot_taken(meta, trailing);
-        self.erase_behind(index);
+        (self.databases.erasure).written(self.now, index, self.raft.driver.last_index());
         self.raft.mark_due();
     }
 

@@ -3,8 +3,8 @@
 //! They remain in the log before that entry, in older snapshots, and in free slots of the page file. All of those can go once
 //! a snapshot covers the entry's segment. A busy node needs two snapshots, since the first only closes that segment.
 //!
-//! Nothing of this is stored. A start finds the entry again when it replays the log, and so the files go as soon as any snapshot
-//! covers it.
+//! The log stays for as long as a member is catching up from it. The I/O layer records that an erasure is pending, since a start
+//! does not replay the entries that a snapshot covers.
 
 use dq_vfs::{PENDING_BYTE_PAGE, Version};
 
@@ -12,6 +12,9 @@ use crate::node::Replica;
 
 /// How long a step waits, so that one snapshot serves many entries.
 const DELAY_MS: u64 = 30_000;
+
+/// A member that has been silent for longer gets a snapshot when it returns. This is enough for a restart.
+const SILENCE_MAX_MS: u64 = 30_000;
 
 /// A step also waits this many times as long as the previous one's snapshot took.
 const IDLE_FACTOR: u64 = 10;
@@ -46,14 +49,16 @@ impl Outline {
     }
 }
 
-/// The progress of an erasure.
+/// The progress of an erasure. Each rewrite passes through the first three fields in turn.
 #[derive(Debug, Default)]
 pub(crate) struct Erasure {
     /// The first and last rewrites that no snapshot covers.
     uncovered: Option<(u64, u64)>,
-    /// The entry through which the log has to go because of earlier rewrites. Their segments are closed, and end no later.
-    through: Option<u64>,
-    /// When the next step is due, once that has been decided.
+    /// An entry by which the segments with earlier rewrites have ended. No snapshot covers it.
+    closed_at: Option<u64>,
+    /// The entry through which the log can go, once no member needs it.
+    obsolete_through: Option<u64>,
+    /// When the next snapshot is due, once that has been decided.
     due_at: Option<u64>,
     /// When the snapshot for the current step was requested.
     requested_at: Option<u64>,
@@ -69,35 +74,36 @@ impl Erasure {
 
     /// Records that a leader's snapshot has replaced the log. The entries that it has skipped may have rewritten a database.
     pub(super) fn installed(&mut self, index: u64) {
-        (self.uncovered, self.through, self.due_at) = (None, Some(index), Some(0));
+        (self.uncovered, self.closed_at, self.obsolete_through) = (None, None, Some(index));
     }
 
-    /// Returns whether deleted values may be on the disk.
-    pub(crate) fn is_pending(&self) -> bool {
-        self.uncovered.is_some() || self.through.is_some()
-    }
-
-    /// Records that a snapshot up to `index` has closed the open segment, when the log ended at `last`. Returns the entry through
-    /// which the log can go now. A member that has only reached `needed` gets until the next step to catch up, which is enough
-    /// for a restart.
-    fn written(&mut self, now: u64, index: u64, last: u64, needed: Option<u64>) -> Option<u64> {
+    /// Records that a snapshot up to `index` has closed the open segment, when the log ended at `last`.
+    pub(super) fn written(&mut self, now: u64, index: u64, last: u64) {
         if let Some(at) = self.requested_at.take() {
             (self.took_ms, self.due_at) = (now.saturating_sub(at), None);
         }
-        // A new leader may have truncated the log.
-        let earlier = self.through.take_if(|end| last.min(*end) <= index);
+        self.cover(index, last);
         if let Some((_, latest)) = self.uncovered.take_if(|(first, _)| *first <= index) {
             self.uncovered = (latest > index).then_some((index + 1, latest));
-            (self.through, self.due_at) = (Some(last), None);
+            self.closed_at = Some(last);
+            self.cover(index, last);
         }
-        let reached = needed.unwrap_or(index).min(index);
-        let latest = self.through.take_if(|end| *end <= reached);
-        latest.or(earlier.map(|end| end.min(index)))
     }
 
-    /// Returns whether the next step is due.
+    fn cover(&mut self, index: u64, last: u64) {
+        // A new leader may have truncated the log.
+        if let Some(end) = self.closed_at.take_if(|end| last.min(*end) <= index) {
+            self.obsolete_through = Some(end.min(index));
+        }
+    }
+
+    fn needs_snapshot(&self) -> bool {
+        self.uncovered.is_some() || self.closed_at.is_some()
+    }
+
+    /// Returns whether to request a snapshot now.
     fn poll(&mut self, now: u64) -> bool {
-        if !self.is_pending() {
+        if !self.needs_snapshot() {
             self.due_at = None;
             return false;
         }
@@ -111,29 +117,33 @@ impl Erasure {
 }
 
 impl Replica {
+    /// Returns whether deleted values may be on the disk.
+    pub(crate) fn is_erasure_pending(&self) -> bool {
+        let erasure = &self.databases.erasure;
+        erasure.needs_snapshot() || erasure.obsolete_through.is_some()
+    }
+
+    /// Repeats an erasure that was pending when the node last ran.
+    pub(crate) fn resume_erasure(&mut self) {
+        let databases = &mut self.databases;
+        databases.erasure.applied_rewrite(databases.applied);
+    }
+
     /// Takes the next step. No timer is needed, because heartbeats wake the loop.
     pub(crate) fn erase_if_due(&mut self) {
         let (snapshots, erasure) = (&mut self.databases.snapshots, &mut self.databases.erasure);
-        if !erasure.poll(self.now) {
-            return;
-        }
-        if let Some(end) = erasure.through.take_if(|end| *end <= snapshots.index()) {
-            self.raft.driver.erase_through(end);
+        let driver = &mut self.raft.driver;
+        let is_unneeded =
+            |end: &mut u64| (driver.needed_within(SILENCE_MAX_MS)).is_none_or(|it| it >= *end);
+        if let Some(end) = erasure.obsolete_through.take_if(is_unneeded) {
+            driver.erase_through(end);
+            self.raft.mark_due();
         }
         // After a failure, the policy knows when another snapshot has room.
-        if erasure.is_pending() && snapshots.is_settled_at(snapshots.index()) {
+        if erasure.poll(self.now) && snapshots.is_settled_at(snapshots.index()) {
             erasure.requested_at = Some(self.now);
             snapshots.want();
-        }
-        self.raft.mark_due();
-    }
-
-    /// Erases what the new snapshot at `index` allows.
-    pub(super) fn erase_behind(&mut self, index: u64) {
-        let driver = &mut self.raft.driver;
-        let (last, needed) = (driver.last_index(), driver.lowest_match());
-        if let Some(end) = (self.databases.erasure).written(self.now, index, last, needed) {
-            driver.erase_through(end);
+            self.raft.mark_due();
         }
     }
 }
@@ -149,10 +159,12 @@ mod tests {
         erasure.applied_rewrite(10);
         assert!(!erasure.poll(1000) && !erasure.poll(30_999) && erasure.poll(31_000));
         erasure.requested_at = Some(31_000);
-        assert_eq!(erasure.written(40_000, 15, 20, None), None);
+        erasure.written(40_000, 15, 20);
+        assert_eq!(erasure.obsolete_through, None);
         assert!(!erasure.poll(40_000) && !erasure.poll(129_999) && erasure.poll(130_000));
-        assert_eq!(erasure.written(131_000, 30, 35, None), Some(20));
-        assert!(!erasure.is_pending());
+        erasure.written(131_000, 30, 35);
+        assert_eq!(erasure.obsolete_through, Some(20));
+        assert!(!erasure.needs_snapshot());
     }
 
     #[test]
@@ -163,18 +175,12 @@ mod tests {
             assert!(!erasure.poll(1000 * second));
         }
         assert!(erasure.poll(30_000));
-        assert_eq!(erasure.written(31_000, 28, 32, None), None);
+        erasure.written(31_000, 28, 32);
         erasure.applied_rewrite(61);
-        assert_eq!(erasure.written(62_000, 60, 63, None), Some(32));
-        assert_eq!(erasure.written(93_000, 70, 70, None), Some(70));
-        assert!(!erasure.is_pending());
-    }
-
-    #[test]
-    fn lagging_follower_keeps_its_entries_for_one_step() {
-        let mut erasure = Erasure::default();
-        erasure.applied_rewrite(10);
-        assert_eq!(erasure.written(0, 10, 10, Some(9)), None);
-        assert_eq!(erasure.through, Some(10));
+        erasure.written(62_000, 60, 63);
+        assert_eq!(erasure.obsolete_through, Some(32));
+        erasure.written(93_000, 70, 70);
+        assert_eq!(erasure.obsolete_through, Some(70));
+        assert!(!erasure.needs_snapshot());
     }
 }
