@@ -59,6 +59,7 @@ def scaling(box: Sandbox) -> None:
     assert box.incarnations() == before, "scaling has restarted a pod"
     load.check("5 to 3 replicas")
     assert "membersRemoved" in box.run("! helm upgrade dq scripts/package/chart --reuse-values --set replicas=1 2>&1")
+    assert "replicas=0" in box.run("! helm upgrade dq scripts/package/chart --set tls.enabled=true,tls.secretName=a 2>&1")
 
     disk = "kubectl get pvc data-dq-0 -o jsonpath={.spec.volumeName}"
     lost = box.run(disk)

@@ -347,8 +347,7 @@ impl NodeObject {
             .id(self.id)
             .address(&self.address)
             .unix_peers(UnixPeers::SameProcess)
-            // As with C dqlite, the application protects the port.
-            .insecure(true)
+            .unprotected()
             .failure_domain(self.failure_domain)
             .weight(self.weight)
             .dynamic_trailing(self.dynamic_trailing)

@@ -174,6 +174,11 @@ impl Network {
         recv(self.socket.as_raw_fd(), &mut [0], flags) != Err(Errno::EWOULDBLOCK)
     }
 
+    /// See [`Session::is_outdated`].
+    pub(crate) fn has_old_credentials(&self) -> bool {
+        self.tls.as_ref().is_some_and(|tls| tls.is_outdated())
+    }
+
     /// Waits until there is something to read, or an error. Returns false at the deadline.
     pub(crate) fn is_readable_by(&self, deadline: Instant) -> bool {
         while !self.is_stale() {

@@ -326,6 +326,10 @@ impl Conn {
         self.broken || self.stream.is_stale()
     }
 
+    pub(crate) fn has_old_credentials(&self) -> bool {
+        self.stream.has_old_credentials()
+    }
+
     /// Returns the handle that interrupts requests from other threads.
     pub(crate) fn interrupt(&self) -> Arc<Interrupt> {
         Arc::clone(&self.interrupt)

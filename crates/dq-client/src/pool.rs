@@ -477,7 +477,7 @@ impl Pool {
         let config = self.config();
         let needs_confirmation = self.needs_confirmation(&idle);
         let mut connection = Connection::new(self, Some(idle.session));
-        let good = if connection.is_stale() {
+        let good = if connection.is_stale() || connection.has_old_credentials() {
             false
         } else if !needs_confirmation {
             true

@@ -315,6 +315,13 @@ impl Session {
         self.conn.is_stale()
     }
 
+    /// Returns whether the secret has been rotated since the connection was made. The server will soon close it, perhaps in the
+    /// middle of a transaction.
+    #[doc(hidden)]
+    pub fn has_old_credentials(&self) -> bool {
+        self.conn.has_old_credentials()
+    }
+
     /// Sends an application statement, unless the transaction it belongs to has ended.
     pub(crate) fn start(
         &mut self,

@@ -64,6 +64,10 @@ impl Stream {
         }
     }
 
+    pub(crate) fn has_old_credentials(&self) -> bool {
+        matches!(self, Stream::Network(network) if network.has_old_credentials())
+    }
+
     /// Shuts down the stream, waking any thread that is blocked on it.
     pub(crate) fn shut_down(&self) {
         match self {

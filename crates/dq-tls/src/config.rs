@@ -505,6 +505,10 @@ impl Files {
     }
 
     fn rejection_error(&self, why: &str) -> TlsError {
+        if matches!(self.source, Source::SecretFile) {
+            let why = "this file was issued to a client: give a node the cluster's secret with --secret-file";
+            return at(&self.certificate, &why);
+        }
         TlsError(format!(
             "{}: not accepted as a node certificate by the authorities in {}: {why}",
             self.certificate.display(),

@@ -13,9 +13,20 @@ impl TlsConfig {
     /// # Errors
     /// The variables contradict each other, or the credentials are invalid.
     pub fn from_env() -> Result<Option<TlsConfig>, TlsError> {
+        let tls = TlsConfig::from_env_without_plain()?;
+        tls.map(|it| Ok(it.allow_plain(is_insecure_in_env()?)))
+            .transpose()
+    }
+
+    /// Like [`TlsConfig::from_env`], but ignores `DQ_INSECURE`.
+    ///
+    /// # Errors
+    /// The same.
+    #[doc(hidden)]
+    pub fn from_env_without_plain() -> Result<Option<TlsConfig>, TlsError> {
         let pem = ["DQ_TLS_CERT", "DQ_TLS_KEY", "DQ_TLS_CA"].map(variable);
         let invalid = |why: &str| Err(TlsError(why.to_owned()));
-        let tls = match (variable("DQ_SECRET_FILE"), pem) {
+        Ok(match (variable("DQ_SECRET_FILE"), pem) {
             (None, [None, None, None]) => TlsConfig::from_secret_variable()?,
             (Some(file), [None, None, None]) => Some(TlsConfig::from_secret_file(file)?),
             (None, [Some(cert), Some(key), Some(ca)]) => Some(TlsConfig::from_pem(cert, key, ca)?),
@@ -25,9 +36,7 @@ impl TlsConfig {
             (Some(_), _) => {
                 return invalid("set DQ_SECRET_FILE or the DQ_TLS_* variables, not both");
             }
-        };
-        tls.map(|it| Ok(it.allow_plain(is_insecure_in_env()?)))
-            .transpose()
+        })
     }
 
     /// Uses `DQ_SECRET`, if that is set.

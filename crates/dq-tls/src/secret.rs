@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 use std::fmt;
 use std::fs::File;
-use std::io::Read;
+use std::io::{self, Read};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
@@ -173,7 +173,7 @@ impl Secret {
 
 impl Content {
     pub(crate) fn read(path: &Path) -> Result<Content, TlsError> {
-        let failed = |error| at(path, &error);
+        let failed = |error| unreadable(path, &error);
         let file = File::open(path).map_err(failed)?;
         let mut bytes = Vec::new();
         (&file)
@@ -193,6 +193,27 @@ impl Content {
         }
         Secret::parse(&text, path).map(Content::Secret)
     }
+}
+
+/// Explains why a secret's file cannot be read.
+fn unreadable(path: &Path, error: &io::Error) -> TlsError {
+    // A message must not repeat a secret.
+    if Secret::parse(&path.to_string_lossy(), path).is_ok() {
+        return TlsError(
+            "a secret was given in place of its file's name: put it into DQ_SECRET".to_owned(),
+        );
+    }
+    let name = path.display();
+    let advice = match error.kind() {
+        io::ErrorKind::NotFound => format!(
+            ": copy the cluster's secret there, or for a new cluster, run `dq-server secret {name}`"
+        ),
+        io::ErrorKind::PermissionDenied => {
+            format!(": give it to this program's user with `chown USER {name}`")
+        }
+        _ => String::new(),
+    };
+    at(path, &format!("{error}{advice}"))
 }
 
 impl fmt::Debug for Secret {

@@ -2,7 +2,7 @@
 
 use std::fmt;
 use std::io::{self, Read, Write};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use rustls::ClientConnection;
@@ -10,6 +10,7 @@ use rustls::pki_types::ServerName;
 
 use crate::config::TlsConfig;
 use crate::explain::io_error;
+use crate::verify::Verifier;
 
 /// Maximum plaintext size of a TLS record, in bytes.
 const RECORD_SIZE_MAX: usize = 16 * 1024;
@@ -19,7 +20,12 @@ const READ_SIZE: usize = 16 * 1024;
 
 /// An established TLS connection. One thread may read while another writes.
 #[derive(Debug)]
-pub struct Session(Mutex<Inner>);
+pub struct Session {
+    inner: Mutex<Inner>,
+    tls: TlsConfig,
+    /// The CAs at the time of the handshake.
+    verifier: Arc<Verifier>,
+}
 
 #[derive(Debug)]
 struct Inner {
@@ -46,7 +52,8 @@ impl TlsConfig {
     ) -> io::Result<Session> {
         let deadline = Instant::now() + timeout;
         let named = ServerName::try_from(host(address).to_owned());
-        let name = match (named, self.verifier().own_name()) {
+        let verifier = self.verifier();
+        let name = match (named, verifier.own_name()) {
             (Ok(name), _) => name,
             (Err(_), Some(own)) => own.clone(),
             (Err(error), None) => return Err(io::Error::other(format!("{address}: {error}"))),
@@ -77,10 +84,15 @@ impl TlsConfig {
             }
             has_response = true;
         }
-        Ok(Session(Mutex::new(Inner {
-            connection,
-            ciphertext: Vec::new(),
-        })))
+        let ciphertext = Vec::new();
+        Ok(Session {
+            inner: Mutex::new(Inner {
+                connection,
+                ciphertext,
+            }),
+            tls: self.clone(),
+            verifier,
+        })
     }
 
     /// Calls `open` with these credentials. If plain connections are allowed, and the other side turns out to have no TLS, calls it
@@ -147,7 +159,10 @@ fn process_packets(connection: &mut ClientConnection, stream: &mut dyn Write) ->
 impl Session {
     /// Returns the underlying connection, for non-blocking use. Must be called before the first read.
     pub fn into_inner(self) -> ClientConnection {
-        let inner = self.0.into_inner().unwrap_or_else(PoisonError::into_inner);
+        let inner = self
+            .inner
+            .into_inner()
+            .unwrap_or_else(PoisonError::into_inner);
         debug_assert!(
             inner.ciphertext.is_empty(),
             "into_inner was called after a read"
@@ -164,9 +179,16 @@ impl Session {
             .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
     }
 
+    /// Returns whether this side's secret or CAs have changed since the handshake. The other side is then about to withdraw the old
+    /// ones, which closes the connection, so it is better replaced while it is idle.
+    pub fn is_outdated(&self) -> bool {
+        let current = self.tls.verifier();
+        !Arc::ptr_eq(&current, &self.verifier) && current.trusted != self.verifier.trusted
+    }
+
     fn lock(&self) -> MutexGuard<'_, Inner> {
         // A panic in another thread can at worst leave a state in which decrypting fails.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Reads plaintext, blocking until some is available. Returns 0 at end of stream, even without a `close_notify`

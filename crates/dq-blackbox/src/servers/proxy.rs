@@ -11,7 +11,7 @@ use super::{Kind, Options, POLL, Server, allow_plain_at, free_address};
 
 impl Server {
     /// Starts a proxy for these servers, and waits until it listens, with or without a leader. Of the options,
-    /// it takes the address, the limits on files and memory, and the certificate. It cannot be started again.
+    /// it takes the address, the environment, the limits on files and memory, and the certificate. It cannot be started again.
     ///
     /// # Errors
     /// As [`Server::start`].
@@ -24,6 +24,7 @@ impl Server {
         let program = Kind::Dq.program().ok_or(io::ErrorKind::NotFound)?;
         let mut command = options.command(&program);
         command.args(["proxy", "--listen", &address, "--server", &servers]);
+        command.envs(options.environment.iter().cloned());
         allow_plain_at(&address, &mut command);
         // The certificate is for the nodes. The proxy itself listens without TLS.
         command.args(

@@ -324,9 +324,14 @@ impl Sockets<'_> {
             None => Config::new(),
         };
         let (mut sql, mut databases, mut names, mut is_public) = (None, None, None, false);
+        let mut sql_needs_certificate = false;
         if let Some((listener, local)) = self.http {
             log::info!("HTTP at {}", url.unwrap_or_default());
-            if options.runs_sql(local, !self.allows_plain) {
+            let is_for_all = options.runs_sql(local, !self.allows_plain);
+            // While a cluster turns TLS on, those who already have a certificate must be able to use it.
+            sql_needs_certificate =
+                !is_for_all && tls.is_some() && options.http_sql == SqlAccess::Auto;
+            if is_for_all || sql_needs_certificate {
                 let search = latency.map_or(LEADER_TIMEOUT, |latency| {
                     (latency * 40).max(LEADER_TIMEOUT_MIN)
                 });
@@ -373,8 +378,10 @@ impl Sockets<'_> {
             ),
             changes: Membership::new(client, readers),
             slow_routes: FairSemaphore::new(router::SLOW_ROUTES_MAX),
+            meter: node.meter().clone(),
             sql,
             databases,
+            sql_needs_certificate,
         };
         Server::start(ports, site).map(Some)
     }

@@ -3,6 +3,7 @@
 use std::pin::pin;
 use std::sync::Arc;
 
+use dq_server::Meter;
 use hyper::body::Incoming;
 use hyper::header::{CONNECTION, HeaderName, HeaderValue};
 use hyper::http::request::Parts;
@@ -107,6 +108,9 @@ pub(super) struct Router {
     pub(super) sql: Option<Sql>,
     /// As `sql`.
     pub(super) databases: Option<Databases>,
+    /// SQL is allowed only for clients with a certificate, although the port admits others too.
+    pub(super) sql_needs_certificate: bool,
+    pub(super) meter: Meter,
 }
 
 impl Router {
@@ -196,9 +200,15 @@ impl Router {
             }
             _ => None,
         };
+        let is_stranger = self.sql_needs_certificate && client.peer().is_none();
         match handler {
+            Handler::StepDown | Handler::Remove if is_stranger => Err(refused()),
+            _ if is_stranger && handler.uses_database() => Err(refused()),
             Handler::Page => Ok(self.page.html()),
-            Handler::PageFacts => Ok(self.page.facts(&*self.health.read().await?, access).await),
+            Handler::PageFacts => {
+                let metrics = self.health.read().await?;
+                Ok(self.page.facts(&metrics, access, is_stranger).await)
+            }
             Handler::Metrics | Handler::Live | Handler::Ready => {
                 self.probe(handler, parameters).await
             }

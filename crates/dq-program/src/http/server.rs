@@ -212,11 +212,13 @@ impl Connection {
         let _ = stream.set_nodelay(true);
         #[cfg(target_os = "linux")]
         let _ = socket2::SockRef::from(&stream).set_tcp_user_timeout(Some(UNREAD));
+        let mut _counted = None;
         if tls.is_some() && allows_plain {
             // A request begins with the name of its method, and a handshake with a control character.
             let mut first = [0];
             let _ = timeout(HANDSHAKE, stream.peek(&mut first)).await;
-            tls.take_if(|_| !dq_tls::is_tls(&[first[0], 3]));
+            let unused = tls.take_if(|_| !dq_tls::is_tls(&[first[0], 3]));
+            _counted = unused.map(|_| self.site.meter.count_plain_connection());
         }
         let served = match tls {
             None => self.serve_stream(stream).await,

@@ -347,9 +347,11 @@ impl Session {
         Ok(())
     }
 
-    /// Returns whether the session on the leader seems to be alive, and drops it otherwise.
+    /// Returns whether the session on the leader seems to be alive and can stay, and drops it otherwise.
     fn is_connected(&mut self) -> bool {
-        let is_alive = (self.relay.as_mut()).is_some_and(|relay| !relay.session().is_stale());
+        let may_move = !self.transaction.is_open() && self.settings.unrestorable().is_none();
+        let is_alive = (self.relay.as_mut().map(Relay::session))
+            .is_some_and(|it| !(it.is_stale() || may_move && it.has_old_credentials()));
         if !is_alive {
             self.disconnect();
         }

@@ -416,6 +416,9 @@ impl Link {
                 bail!("interrupted");
             }
         }
+        if !self.is_in_transaction() && self.settings.unrestorable().is_none() {
+            self.connection.take_if(|it| it.has_old_credentials());
+        }
         if !self.is_in_transaction()
             && !self.has_ended()
             && let Some(connection) = &mut self.connection

@@ -53,6 +53,8 @@ pub struct NodeBuilder {
     pub(super) search: join::Search,
     pub(super) identity: bool,
     pub(super) is_temporary: bool,
+    /// Whether the variables for credentials do not apply.
+    pub(super) ignores_environment: bool,
     pub(super) client: dq_client::Config,
 }
 
@@ -92,6 +94,7 @@ impl NodeBuilder {
             search: join::Search::default(),
             identity: true,
             is_temporary: false,
+            ignores_environment: false,
             client: dq_client::Config::new().pool_size(POOL_SIZE),
         }
     }

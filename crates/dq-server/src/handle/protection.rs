@@ -18,15 +18,15 @@ impl NodeBuilder {
     /// [secret](TlsConfig::from_secret_file) or with certificates. Abstract unix sockets stay unencrypted. TLS runs on top
     /// of the streams that [`NodeBuilder::dialer`] opens.
     ///
-    /// A builder that is given neither this nor [`NodeBuilder::insecure`] uses [the environment](TlsConfig::from_env). Without
-    /// credentials, a node listens only on loopback, and admits only its own user and root.
+    /// The default is what [the environment](TlsConfig::from_env) names. Without credentials,
+    /// a node listens only on loopback, and admits only its own user and root.
     pub fn tls(mut self, tls: TlsConfig) -> NodeBuilder {
         self.tls = Some(tls);
         self
     }
 
     /// Lets anyone who reaches the node's port read and erase every database. Together with [`NodeBuilder::tls`], the node
-    /// accepts both kinds of connection, so that a running cluster can turn TLS on node by node.
+    /// accepts both kinds of connection, so that a running cluster can turn TLS on node by node. The default is `DQ_INSECURE`.
     pub fn insecure(mut self, on: bool) -> NodeBuilder {
         self.insecure = Some(on);
         self
@@ -39,12 +39,23 @@ impl NodeBuilder {
         self
     }
 
-    /// Takes the credentials from the environment, unless the program has chosen. A second call changes nothing.
+    /// Leaves the port to the application, as C dqlite does, whatever the environment says.
+    #[doc(hidden)]
+    pub fn unprotected(mut self) -> NodeBuilder {
+        self.ignores_environment = true;
+        self.insecure(true)
+    }
+
+    /// Takes from the environment what the program has not chosen. A second call changes nothing.
     pub(super) fn settle_credentials(&mut self) -> Result<(), StartError> {
-        if self.tls.is_none() && self.insecure.is_none() && !self.is_temporary {
-            let invalid = |error: dq_tls::TlsError| StartError::Config(error.to_string());
-            self.tls = TlsConfig::from_env().map_err(invalid)?;
-            self.insecure = Some(dq_tls::is_insecure_in_env().map_err(invalid)?);
+        let invalid = |error: dq_tls::TlsError| StartError::Config(error.to_string());
+        if !self.ignores_environment && !self.is_temporary {
+            if self.tls.is_none() {
+                self.tls = TlsConfig::from_env_without_plain().map_err(invalid)?;
+            }
+            if self.insecure.is_none() {
+                self.insecure = Some(dq_tls::is_insecure_in_env().map_err(invalid)?);
+            }
         }
         self.tls = (self.tls.take()).map(|tls| tls.allow_plain(self.insecure == Some(true)));
         Ok(())

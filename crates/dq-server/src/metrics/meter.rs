@@ -32,6 +32,12 @@ pub struct Meter {
 }
 
 impl Meter {
+    /// Counts a connection without TLS for as long as the result lives.
+    #[doc(hidden)]
+    pub fn count_plain_connection(&self) -> impl Send + use<> {
+        Arc::clone(&self.host.plain)
+    }
+
     /// Returns a meter for the node behind this mailbox.
     pub(crate) fn new(mailbox: Mailbox, host: Arc<Host>, rebuild: Option<Rebuild>) -> Meter {
         let rebuilds = rebuild.map_or_else(Rebuilds::default, |it| Rebuilds {

@@ -23,6 +23,11 @@
   {{- fail "the running cluster has no credentials: upgrade with insecure=true, give the applications the Secret, and then upgrade with insecure=false" }}
 {{- end }}
 
+{{- $other := ternary "/etc/dq/secret" "/etc/dq/tls" .tls.enabled }}
+{{- if and $running $running.spec.replicas .replicas (contains (printf "\"mountPath\":%q" $other) (toJson $running.spec.template)) }}
+  {{- fail "pods with the secret and pods with certificates cannot reach each other: upgrade with replicas=0 first" }}
+{{- end }}
+
 {{- if and $running (ge (int $running.spec.replicas) 3) (has (int .replicas) (list 1 2)) (not .membersRemoved) }}
   {{- fail "the pods that would stop are voters: remove them with `dq-server member remove`, and then set membersRemoved=true" }}
 {{- end }}

@@ -78,9 +78,14 @@ impl Dashboard {
     }
 
     /// Serves `/page.json`, with only the databases that the client may see. The caches have those of all clients.
-    pub(super) async fn facts(&self, metrics: &Metrics, access: &Access) -> HttpResponse {
-        let sees =
-            |database: &str| (!self.is_public || self.sql.is_some()) && access.sees(database);
+    pub(super) async fn facts(
+        &self,
+        metrics: &Metrics,
+        access: &Access,
+        hides_sql: bool,
+    ) -> HttpResponse {
+        let sql = self.sql.as_deref().filter(|_| !hides_sql);
+        let sees = |database: &str| (!self.is_public || sql.is_some()) && access.sees(database);
         let cluster = self.cluster.clone();
         let list = move || cluster.databases().ok().map(Arc::new);
         let databases = self.databases.get(list).await.flatten();
@@ -90,7 +95,7 @@ impl Dashboard {
             statements::gather(&cluster, &members).0.into()
         };
         // Statements contain data as literals, so they are shown only where SQL is allowed.
-        let statements = match self.sql {
+        let statements = match sql {
             Some(_) => self.statements.get(list).await,
             None => None,
         };
@@ -103,7 +108,7 @@ impl Dashboard {
             visible.map(|one| (one.name.as_str(), one.bytes)).collect()
         });
         // The console starts with a database that the client may use.
-        let sql = self.sql.as_deref().and_then(|default| {
+        let sql = sql.and_then(|default| {
             let first = databases.iter().flatten().next().map(|(name, _)| *name);
             sees(default).then_some(default).or(first)
         });

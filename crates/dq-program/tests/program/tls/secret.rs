@@ -105,6 +105,13 @@ fn secret_admits_its_holders_and_an_issued_file_only_with_its_rights() {
     sql("app", "DROP TABLE t")
         .arg(option(&issued))
         .fails_with("write access");
+    let mut node = dq_server([
+        "run",
+        "--address=127.0.0.1:1",
+        "--dir=data",
+        &option(&issued),
+    ]);
+    node.current_dir(&dir).fails_with("issued to a client");
     let mut escalate = dq_server(["cert", "client", "root", "--admin", &option(&issued)]);
     escalate
         .current_dir(&dir)
@@ -127,6 +134,9 @@ fn weak_or_public_secret_is_refused() {
         .env("DQ_SECRET", "hunter2")
         .fails_with("DQ_SECRET: a secret is");
     let file = dir.path().join("secret");
+    status()
+        .arg(option(&file))
+        .fails_with("run `dq-server secret ");
     let mut create = dq_server([Path::new("secret"), &file]);
     create.succeeds();
     let first = fs::read(&file).unwrap();
@@ -252,6 +262,109 @@ fn rotation_needs_no_restart_and_ends_the_old_connections() {
 }
 
 #[test]
+fn rotation_breaks_no_transaction_of_a_pool_or_a_proxy() {
+    let dir = TempDir::new().unwrap();
+    let (old, new) = (new_secret(), new_secret());
+    let [of_node, of_client] = ["node", "client"].map(|name| write(&dir, name, &old));
+    let server = start(Kind::Dq, options(1, &of_node));
+    let options = Options {
+        environment: vec![("DQ_SECRET_FILE".into(), of_client.clone().into())],
+        ..Options::default()
+    };
+    let proxy = Server::start_proxy([&server], options).unwrap();
+    let admits = |secret: &str| {
+        Cluster::new(with_secret(secret), testutil::store([&server]))
+            .describe(server.address())
+            .is_ok()
+    };
+    let tls = TlsConfig::from_secret_file(&of_client).unwrap();
+    let pools = [
+        testutil::pool_with(
+            testutil::patient().tls(tls).pool_size(1),
+            [&server],
+            "direct",
+        ),
+        testutil::pool_with(testutil::patient().pool_size(1), [&proxy], "proxied"),
+    ];
+    for pool in &pools {
+        pool.run("CREATE TABLE t (n)");
+    }
+
+    write(&dir, "node", &format!("{new}{old}"));
+    wait_for("the node has the new secret", || admits(&new));
+    write(&dir, "client", &new);
+    // That is how often a file is checked.
+    thread::sleep(std::time::Duration::from_millis(1100));
+    let mut open = pools.each_ref().map(|it| it.get().unwrap());
+    for connection in &mut open {
+        connection
+            .execute_batch("BEGIN; INSERT INTO t VALUES (1)")
+            .unwrap();
+    }
+    let left_behind = testutil::pool_with(with_secret(&old), [&server], "other");
+    let left_behind = left_behind.get().unwrap();
+    write(&dir, "node", &new);
+    wait_for("old connections are closed", || left_behind.is_stale());
+    for connection in &mut open {
+        connection.execute_batch("COMMIT").unwrap();
+    }
+}
+
+#[test]
+#[ignore = "needs curl"]
+fn http_counts_plain_clients_and_serves_sql_only_to_the_others_while_it_admits_both() {
+    needs!("curl");
+    let dir = TempDir::new().unwrap();
+    let (file, http) = (
+        write(&dir, "secret", &new_secret()),
+        free_address().unwrap(),
+    );
+    let everywhere = http.replace("127.0.0.1", "0.0.0.0");
+    let server = start(
+        Kind::Dq,
+        options(1, &file).with(&["--insecure", "--http", &everywhere]),
+    );
+    testutil::pool_with(with_file(&file), [&server], "payroll").run("CREATE TABLE t (n)");
+    dq_server(["cert", "client", "web", "--admin", &option(&file)])
+        .current_dir(&dir)
+        .succeeds();
+    let curl = |scheme: &str, path: &str| {
+        let mut curl = std::process::Command::new("curl");
+        curl.args([
+            "-sS",
+            "--noproxy",
+            "*",
+            "--cert",
+            "web.pem",
+            "--cacert",
+            "web.pem",
+        ]);
+        curl.arg(format!("{scheme}://{http}{path}"))
+            .current_dir(&dir)
+            .succeeds()
+    };
+    for (path, word) in [
+        ("/db/query?q=SELECT+6*7", "[[42]]"),
+        ("/page.json", "payroll"),
+        ("/db/backup?db=payroll&fmt=sql", "CREATE"),
+    ] {
+        wait_for(path, || curl("https", path).contains(word));
+        assert!(!curl("http", path).contains(word), "{path}");
+    }
+    let status = || wait_until_healthy(std::slice::from_ref(&server), &[&option(&file)]);
+    wait_for("there is no plain client", || {
+        status().contains("and has none")
+    });
+    wait_for("a plain client is counted", || {
+        let _open = dq_blackbox::http::begin(&http, "GET /status HTTP/1.1\r\n");
+        (0..10).any(|_| {
+            thread::sleep(std::time::Duration::from_millis(700));
+            status().contains("and has 1:")
+        })
+    });
+}
+
+#[test]
 #[ignore = "needs curl"]
 fn secret_appears_in_no_output_or_file() {
     needs!("curl", "grep");
@@ -282,6 +395,7 @@ fn secret_appears_in_no_output_or_file() {
             .env("DQ_SECRET", format!("{secret}0"))
             .ends()
             .1,
+        command(&["status", "--server=a:1", "--secret-file", secret]),
         format!("{config:?} {:?}", TlsConfig::from_secret(secret)),
         std::process::Command::new("curl")
             .args(["-fsS", "--noproxy", "*", &format!("{metrics}/metrics")])
@@ -352,6 +466,41 @@ fn embedded_node_needs_credentials_beyond_loopback() {
         .unwrap()
         .stop()
         .unwrap();
+}
+
+#[test]
+fn environment_supplies_whichever_setting_the_program_has_not_chosen() {
+    let Ok(secret) = std::env::var("DQ_SECRET") else {
+        let mut again = std::process::Command::new(std::env::current_exe().unwrap());
+        again.args(["--exact", thread::current().name().unwrap()]);
+        again
+            .env("DQ_SECRET", new_secret())
+            .env("DQ_INSECURE", "true");
+        return assert_contains!(again.succeeds(), "1 passed");
+    };
+    for (has_tls, is_insecure, admits_plain) in [
+        (true, None, true),
+        (false, Some(true), true),
+        (false, Some(false), false),
+    ] {
+        let (dir, address) = (TempDir::new().unwrap(), free_address().unwrap());
+        let mut builder = Node::builder(dir.path()).id(1).address(&address);
+        if has_tls {
+            builder = builder.tls(TlsConfig::from_secret(&secret).unwrap());
+        }
+        if let Some(on) = is_insecure {
+            builder = builder.insecure(on);
+        }
+        let node = builder.start().unwrap();
+        let admits = |config| {
+            Cluster::new(config, dq_client::MemStore::new([&address]))
+                .describe(&address)
+                .is_ok()
+        };
+        assert!(admits(with_secret(&secret)));
+        assert_eq!(admits(testutil::patient()), admits_plain);
+        node.stop().unwrap();
+    }
 }
 
 #[test]
