@@ -24,9 +24,9 @@ jobs:
           - mutants msrv macos release
           - upgrade
           - upstream
-    # The tests run against Debian 12's C dqlite, need Python 3.13, and create network namespaces and loop devices.
+    # The tests run against Debian 12's C dqlite, need Python 3.15, and create network namespaces and loop devices.
     container:
-      image: python:3.13-bookworm
+      image: python:3.15-bookworm
       options: --privileged
     steps:
       # The part `upgrade` builds the previous release from the history, all of which a depth of 0 fetches.
@@ -38,6 +38,17 @@ jobs:
       - uses: dtolnay/rust-toolchain@stable
         with:
           components: clippy, rustfmt
+      - uses: actions/setup-go@v6
+        with:
+          go-version: "1.27"
+          cache: false
+      - uses: actions/setup-node@v6
+        with:
+          node-version: 26
+      - uses: actions/setup-java@v5
+        with:
+          distribution: temurin
+          java-version: 25
       # Keeps the compiled dependencies, for each compiler and lock file.
       - uses: Swatinem/rust-cache@v2
         with:

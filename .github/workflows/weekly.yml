@@ -15,11 +15,15 @@ jobs:
     timeout-minutes: 300
     # The same environment as in test.yml.
     container:
-      image: python:3.13-bookworm
+      image: python:3.15-bookworm
       options: --privileged
     steps:
       - uses: actions/checkout@v4
       - uses: dtolnay/rust-toolchain@stable
+      - uses: actions/setup-go@v6
+        with:
+          go-version: "1.27"
+          cache: false
       # The log shows each command with its seed.
       - run: scripts/soak seeds 60
 
@@ -27,7 +31,7 @@ jobs:
     runs-on: ubuntu-latest
     timeout-minutes: 60
     container:
-      image: python:3.13-bookworm
+      image: python:3.15-bookworm
       options: --privileged
     steps:
       - uses: actions/checkout@v4

@@ -2,7 +2,7 @@
 
 Usage: python smoke.py HOST:PORT
 
-Needs Python 3.13 and the package dqlite-client; dqlite-dbapi is tried too when it is installed.
+Needs Python 3.15 and the package dqlite-client; dqlite-dbapi is tried too when it is installed.
 Prints one line per part and ends with status 0, or with an AssertionError. Works on a database of
 its own, and on a server that has run it before.
 """

@@ -75,7 +75,7 @@ def main() -> int:
     server, tools = (Path(path).resolve() for path in sys.argv[1:3])
     os.environ["NODE_PATH"] = str(tools / "node_modules")
     python = [tools / "python/bin/python", HERE / "worker.py"]
-    node = [tools / "conda/bin/node", "--no-warnings", HERE / "worker.cjs"]
+    node = ["node", "--no-warnings", HERE / "worker.cjs"]
     mount, preload = ["--mount"], ["--preload"]
     drivers = {
         "sqlalchemy": (mount + preload, [*python, "sqlalchemy"]),

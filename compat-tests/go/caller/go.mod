@@ -1,6 +1,6 @@
 module caller
 
-go 1.20
+go 1.27
 
 require (
 	github.com/canonical/go-dqlite v1.11.5

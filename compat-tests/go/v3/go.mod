@@ -1,7 +1,7 @@
 // The module that compat-tests/go/app.go is built in for go-dqlite v3: scripts/go-suites.
 module app
 
-go 1.21
+go 1.27
 
 require github.com/canonical/go-dqlite/v3 v3.0.4
 

@@ -98,8 +98,9 @@ fn header_compiles_cleanly_as_c_and_cxx() {
     });
     for (name, arguments) in [
         ("gcc", ["-std=c99", "-pedantic"]),
-        ("gcc", ["-std=gnu17", "-O2"]),
+        ("gcc", ["-std=gnu23", "-O2"]),
         ("g++", ["-xc++", "-std=c++11"]),
+        ("g++", ["-xc++", "-std=c++23"]),
     ] {
         let Some(compiler) = compiler(name, scratch.path()) else {
             continue;
@@ -126,7 +127,7 @@ pub(crate) fn compile(
     let program = scratch.join(sources[0]).with_extension("");
     let dir = repository().join("compat-tests/c");
     Command::new(compiler)
-        .args(["-std=gnu11", "-g", "-Wall", "-Wextra", "-Werror", "-I"])
+        .args(["-std=gnu23", "-g", "-Wall", "-Wextra", "-Werror", "-I"])
         .arg(library.join("include"))
         .args(sources.iter().map(|source| dir.join(source)))
         .args(linking)

@@ -7,7 +7,7 @@
 //! export CFLAGS_x86_64_unknown_linux_gnu='-fsanitize=address -fno-omit-frame-pointer'
 //! cargo build --locked --target x86_64-unknown-linux-gnu -p dq-capi
 //! for program in capi clients hosts servers; do
-//!     gcc -std=gnu11 -g -fsanitize=address -Icrates/dq-capi/include compat-tests/c/$program.c \
+//!     gcc -std=gnu23 -g -fsanitize=address -Icrates/dq-capi/include compat-tests/c/$program.c \
 //!         target/asan/x86_64-unknown-linux-gnu/debug/libdqlite.a -lpthread -ldl -lm -o target/asan/$program
 //!     ASAN_OPTIONS=handle_segv=0:handle_sigbus=0:handle_sigfpe=0 target/asan/$program "$(mktemp -d)" || break
 //! done

@@ -1,6 +1,6 @@
 //! The Python clients against one node.
 //!
-//! They need Python 3.13, which many machines lack, so the interpreter comes from the environment:
+//! The interpreter that has the packages comes from the environment:
 //! `DQ_PYTHON=/path/of/a/venv/bin/python`, with dqlite-client and dqlite-dbapi installed there.
 //! Without it these tests are skipped, with a message.
 

@@ -55,7 +55,7 @@ const TARBALL: &[Step] = &[
     aside("dq-server run --address 127.0.0.1:9001 --dir /tmp/dq-1").after(IN_BACKGROUND),
     aside("dq-server status --server 127.0.0.1:9001 --wait 60"),
     aside("dq-server proxy --listen 127.0.0.1:9010 --server 127.0.0.1:9001").after(IN_BACKGROUND),
-    aside("${DQ_PYTHON:-python3.13} -m venv /opt/python"),
+    aside("${DQ_PYTHON:-python3.15} -m venv /opt/python"),
     documented("pip install dqlite-client")
         .before(". /opt/python/bin/activate;")
         .online(),

@@ -1,9 +1,9 @@
 module drivers
 
-go 1.26.8
+go 1.27
 
 require (
-	github.com/mattn/go-sqlite3 v1.14.55
+	github.com/mattn/go-sqlite3 v1.14.58
 	modernc.org/sqlite v1.64.0
 )
 

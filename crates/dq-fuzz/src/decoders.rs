@@ -266,7 +266,11 @@ fn repair_segment(segment: &mut [u8]) -> Option<()> {
     let count = usize::try_from(count).ok().filter(|&n| n <= 1024)?;
     let data = 16 + batch_header_size(count);
     let mut size = 0;
-    for header in segment.get(24..data)?.chunks_exact(EntryHeader::SIZE) {
+    for header in segment
+        .get(24..data)?
+        .as_chunks::<{ EntryHeader::SIZE }>()
+        .0
+    {
         size += u32::from_le_bytes(header[12..].try_into().ok()?) as usize;
     }
     let header_checksum = checksum(&segment[16..data]);

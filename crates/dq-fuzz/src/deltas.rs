@@ -62,7 +62,7 @@ pub fn check(input: &[u8]) {
     );
 
     let mut damaged = command.clone();
-    for edit in input.chunks_exact(3).take(4) {
+    for edit in input.as_chunks::<3>().0.iter().take(4) {
         let at = usize::from(u16::from_le_bytes([edit[0], edit[1]]));
         // The version and the type stay.
         damaged[2 + at % (command.len() - 2)] = edit[2];

@@ -7,22 +7,22 @@ use std::os::unix::fs::{FileExt, symlink};
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 use std::{fs, io};
 
 use fuser::{
-    BsdFileFlags, Errno, FileHandle, Filesystem, FopenFlags, Generation, INodeNo, InitFlags,
-    KernelConfig, LockOwner, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData,
-    ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyLock, ReplyOpen, ReplyStatfs, ReplyWrite, Request,
-    RequestId, TimeOrNow, WriteFlags,
+    Errno, FileHandle, FileType, Filesystem, FopenFlags, Generation, INodeNo, InitFlags,
+    KernelConfig, LockOwner, LockType, Mode, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate,
+    ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyLock, ReplyOpen, ReplyStatfs,
+    ReplyWrite, Request, RequestId, SecurityContext, SetAttr, WriteFlags,
 };
 use nix::fcntl::{FallocateFlags, fallocate};
-use nix::sys::stat::{Mode, SFlag, mknod};
+use nix::sys::stat::{self, SFlag, mknod};
 
 use crate::blocking::{Blocking, Wait};
 use crate::connection::{DATABASE_HEADER_SIZE, Lock, PENDING, SHARED};
 use crate::inode::{Node, Part};
-use crate::local::{Changes, errno};
+use crate::local::{errno, type_bits};
 use crate::local_locks::LocalLocks;
 use crate::reply::{Entry, Reply};
 use crate::tree::{Handle, NOT_SQLITE, Tree, may_be_sqlite};
@@ -143,6 +143,8 @@ impl Filesystem for Requests {
         config
             .add_capabilities(needed)
             .map_err(|missing| io::Error::other(format!("the kernel's FUSE lacks {missing:?}")))?;
+        // The parts of a large direct write have to arrive in order.
+        config.remove_capabilities(InitFlags::FUSE_ASYNC_DIO);
         // Every thread keeps the memory of its largest request. A refusal leaves the default, which works too.
         let _ = config.set_max_write(128 << 10);
         Ok(())
@@ -181,28 +183,11 @@ impl Filesystem for Requests {
         &self,
         request: &Request,
         inode: INodeNo,
-        mode: Option<u32>,
-        uid: Option<u32>,
-        gid: Option<u32>,
-        size: Option<u64>,
-        accessed: Option<TimeOrNow>,
-        modified: Option<TimeOrNow>,
-        _: Option<SystemTime>,
+        changes: SetAttr,
         id: Option<FileHandle>,
-        _: Option<SystemTime>,
-        _: Option<SystemTime>,
-        _: Option<SystemTime>,
-        _: Option<BsdFileFlags>,
         _: bool,
         reply: ReplyAttr,
     ) {
-        let changes = Changes {
-            mode,
-            uid,
-            gid,
-            size,
-            times: [accessed, modified],
-        };
         let handle = id.and_then(|id| self.handle(id).ok());
         let (node, caller) = (self.tree.node(inode), request.pid());
         self.serve(request, wait_for(node), reply, move |tree| {
@@ -222,15 +207,17 @@ impl Filesystem for Requests {
         _: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        _: u32,
+        kind: FileType,
+        mode: Mode,
+        _: Mode,
         device: u32,
         owner: Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
-        let kind = SFlag::from_bits_truncate(mode);
-        let make = |path: &Path| Ok(mknod(path, kind, Mode::empty(), device.into())?);
-        reply.send(self.make(parent, name, owner, mode, make));
+        let kind = SFlag::from_bits_truncate(type_bits(kind));
+        let make = |path: &Path| Ok(mknod(path, kind, stat::Mode::empty(), device.into())?);
+        reply.send(self.make(parent, name, owner, mode.bits().into(), make));
     }
 
     fn mkdir(
@@ -238,12 +225,15 @@ impl Filesystem for Requests {
         _: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        _: u32,
+        mode: Mode,
+        _: Mode,
         owner: Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
-        reply.send(self.make(parent, name, owner, mode, |path| fs::create_dir(path)));
+        reply.send(self.make(parent, name, owner, mode.bits().into(), |path| {
+            fs::create_dir(path)
+        }));
     }
 
     fn symlink(
@@ -253,6 +243,7 @@ impl Filesystem for Requests {
         name: &OsStr,
         target: &Path,
         owner: Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
         reply.send(self.make(parent, name, owner, 0, |path| symlink(target, path)));
@@ -338,14 +329,18 @@ impl Filesystem for Requests {
         _: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        _: u32,
-        flags: i32,
+        mode: Mode,
+        _: Mode,
+        OpenFlags(flags): OpenFlags,
         _: bool,
         owner: Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyCreate,
     ) {
-        match self.tree.create(Node::of(parent), name, owner, mode, flags) {
+        match self
+            .tree
+            .create(Node::of(parent), name, owner, mode.bits().into(), flags)
+        {
             Ok((attributes, handle)) => {
                 let (id, caching) = self.handles.register(handle, flags);
                 reply.created(&Duration::ZERO, &attributes, Generation(0), id, caching);
@@ -437,10 +432,10 @@ impl Filesystem for Requests {
         id: FileHandle,
         offset: u64,
         length: u64,
-        mode: i32,
+        mode: fuser::FallocateFlags,
         reply: ReplyEmpty,
     ) {
-        let mode = FallocateFlags::from_bits_retain(mode);
+        let mode = FallocateFlags::from_bits_retain(mode.bits());
         let allocated = self.handle(id).and_then(|handle| match handle {
             Handle::Connection(..) => Ok(()),
             Handle::Local(_, file) => {
@@ -537,8 +532,7 @@ impl Filesystem for Requests {
         owner: LockOwner,
         start: u64,
         last: u64,
-        kind: i32,
-        _: u32,
+        kind: LockType,
         reply: ReplyLock,
     ) {
         let conflict = self.handle(id).and_then(|handle| match handle {
@@ -547,9 +541,9 @@ impl Filesystem for Requests {
                     .test(number, &file, lock_request(owner, start, last, kind))
             }
             Handle::Connection(view, Part::Index) if view.shares_index() => {
-                Ok((start, last, libc::F_RDLCK))
+                Ok((start, last, LockType::Read))
             }
-            _ => Ok((start, last, libc::F_UNLCK)),
+            _ => Ok((start, last, LockType::Unlock)),
         });
         match conflict {
             Ok((start, last, kind)) => reply.locked(start, last, kind, 0),
@@ -565,7 +559,7 @@ impl Filesystem for Requests {
         owner: LockOwner,
         start: u64,
         last: u64,
-        kind: i32,
+        kind: LockType,
         _: u32,
         may_wait: bool,
         reply: ReplyEmpty,
@@ -675,11 +669,11 @@ fn may_become_database(file: &fs::File, flags: i32) -> bool {
         && file.metadata().is_ok_and(|metadata| metadata.len() == 0)
 }
 
-fn lock_request(owner: LockOwner, start: u64, last: u64, kind: i32) -> LockRequest {
+fn lock_request(owner: LockOwner, start: u64, last: u64, kind: LockType) -> LockRequest {
     let lock = match kind {
-        libc::F_RDLCK => Lock::Shared,
-        libc::F_WRLCK => Lock::Exclusive,
-        _ => Lock::None,
+        LockType::Read => Lock::Shared,
+        LockType::Write => Lock::Exclusive,
+        LockType::Unlock => Lock::None,
     };
     LockRequest {
         owner,

@@ -14,7 +14,7 @@ use std::sync::{Arc, Weak};
 use std::time::UNIX_EPOCH;
 
 pub use dq_sqlite_vfs::originals::is_in_use;
-use fuser::{Errno, FileAttr, FileType, INodeNo, Owner, TimeOrNow};
+use fuser::{Errno, FileAttr, FileType, INodeNo, Owner, SetAttr, TimeOrNow};
 use nix::fcntl::{AT_FDCWD, OFlag, openat};
 use nix::sys::stat::{Mode, UtimensatFlags, utimensat};
 use nix::sys::time::TimeSpec;
@@ -48,13 +48,17 @@ struct Inode {
     removed: Option<Arc<File>>,
 }
 
-/// The attributes that a request sets.
-pub struct Changes {
-    pub mode: Option<u32>,
-    pub uid: Option<u32>,
-    pub gid: Option<u32>,
-    pub size: Option<u64>,
-    pub times: [Option<TimeOrNow>; 2],
+/// Returns the bits of a mode that state this type.
+pub fn type_bits(kind: FileType) -> u32 {
+    match kind {
+        FileType::NamedPipe => libc::S_IFIFO,
+        FileType::CharDevice => libc::S_IFCHR,
+        FileType::BlockDevice => libc::S_IFBLK,
+        FileType::Directory => libc::S_IFDIR,
+        FileType::RegularFile => libc::S_IFREG,
+        FileType::Symlink => libc::S_IFLNK,
+        FileType::Socket => libc::S_IFSOCK,
+    }
 }
 
 impl Local {
@@ -144,21 +148,21 @@ impl Local {
         Ok(attributes(number, &self.descriptor(number)?.metadata()?))
     }
 
-    pub fn change(&self, number: u64, file: Option<&File>, changes: &Changes) -> Result<()> {
+    pub fn change(&self, number: u64, file: Option<&File>, changes: &SetAttr) -> Result<()> {
         let descriptor = self.descriptor(number)?;
         let path = path_of(&descriptor);
         if changes.uid.or(changes.gid).is_some() {
             chown(&path, changes.uid, changes.gid)?;
         }
         if let Some(mode) = changes.mode {
-            fs::set_permissions(&path, Permissions::from_mode(mode))?;
+            fs::set_permissions(&path, Permissions::from_mode(mode.bits().into()))?;
         }
         match (changes.size, file) {
             (Some(size), Some(file)) => file.set_len(size)?,
             (Some(size), None) => options(libc::O_WRONLY).open(&path)?.set_len(size)?,
             (None, _) => {}
         }
-        let [accessed, modified] = changes.times.map(|time| match time {
+        let [accessed, modified] = [changes.atime, changes.mtime].map(|time| match time {
             None => TimeSpec::UTIME_OMIT,
             Some(TimeOrNow::Now) => TimeSpec::UTIME_NOW,
             Some(TimeOrNow::SpecificTime(at)) => at

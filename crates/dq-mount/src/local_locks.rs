@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::Duration;
 
-use fuser::{Errno, LockOwner, ReplyEmpty, RequestId};
+use fuser::{Errno, LockOwner, LockType, ReplyEmpty, RequestId};
 use nix::fcntl::{FcntlArg, fcntl};
 
 use crate::connection::Lock;
@@ -50,7 +50,7 @@ impl LocalLocks {
         number: u64,
         file: &Arc<File>,
         request: LockRequest,
-    ) -> Result<(u64, u64, i32)> {
+    ) -> Result<(u64, u64, LockType)> {
         let mut range = range(request);
         self.control(
             number,
@@ -63,7 +63,12 @@ impl LocalLocks {
         } else {
             (range.l_start + (range.l_len - 1)) as u64
         };
-        Ok((range.l_start as u64, last, range.l_type.into()))
+        let kind = match range.l_type.into() {
+            libc::F_RDLCK => LockType::Read,
+            libc::F_WRLCK => LockType::Write,
+            _ => LockType::Unlock,
+        };
+        Ok((range.l_start as u64, last, kind))
     }
 
     pub(crate) fn wait(

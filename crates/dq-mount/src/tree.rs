@@ -17,12 +17,12 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use dq_sqlite_vfs::PAGE_SIZE;
-use fuser::{Errno, FileAttr, FileType, INodeNo, Notifier, Owner};
+use fuser::{Errno, FileAttr, FileType, INodeNo, Notifier, Owner, SetAttr};
 
 use crate::archives::{Archivers, COPIES, COPIES_NODE, is_copier};
 use crate::cluster::{Cluster, Database, Status, may_be_database};
 use crate::inode::{Node, Part, ViewId};
-use crate::local::{self, Changes, Entries, Local};
+use crate::local::{self, Entries, Local};
 use crate::source::MountSource;
 use crate::view::{Snapshot, View};
 use crate::{Result, lock, shared_memory};
@@ -355,7 +355,7 @@ impl Tree {
         &self,
         node: Node,
         handle: Option<Handle>,
-        changes: &Changes,
+        changes: &SetAttr,
         caller: u32,
     ) -> Result<FileAttr> {
         match (node, handle, changes.size) {

@@ -335,6 +335,7 @@ impl AsyncReader {
     /// The queries may take longer than microseconds. Run them on a blocking thread with the returned reader, which
     /// times them to find out whether later runs can be inline.
     #[doc(hidden)]
+    #[expect(clippy::result_large_err, reason = "the inner result is as large")]
     pub async fn at_once<T>(
         &self,
         read: impl FnOnce(&Reader) -> Result<T>,

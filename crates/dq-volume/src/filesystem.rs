@@ -13,17 +13,16 @@ use std::os::unix::fs::{FileExt, symlink};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, OnceLock};
-use std::time::SystemTime;
 
-use dq_mount::local::{self, Changes, Entries, Local};
+use dq_mount::local::{self, Entries, Local};
 use fuser::{
-    BsdFileFlags, Errno, FileAttr, FileHandle, FileType, Filesystem, INodeNo, InitFlags,
-    KernelConfig, LockOwner, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData,
-    ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyOpen, ReplyStatfs, ReplyWrite, Request, TimeOrNow,
-    WriteFlags,
+    Errno, FileAttr, FileHandle, FileType, Filesystem, INodeNo, InitFlags, KernelConfig, LockOwner,
+    Mode, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory,
+    ReplyEmpty, ReplyEntry, ReplyOpen, ReplyStatfs, ReplyWrite, Request, SecurityContext, SetAttr,
+    TimeOrNow, WriteFlags,
 };
-use libc::{S_IFDIR, S_IFLNK, S_IFMT};
-use nix::sys::stat::{Mode, SFlag, mknod};
+use libc::{S_IFDIR, S_IFLNK, S_IFMT, S_IFREG};
+use nix::sys::stat::{self, SFlag, mknod};
 
 use self::reply::{Inode, READ_ONLY, Reply, Result, absent, attributes, entry, kind, localized};
 use crate::contents::{Reading, read_padded};
@@ -152,7 +151,7 @@ impl Requests {
                     kind => Ok(mknod(
                         path,
                         SFlag::from_bits_truncate(kind),
-                        Mode::empty(),
+                        stat::Mode::empty(),
                         0,
                     )?),
                 };
@@ -256,6 +255,8 @@ impl Filesystem for Requests {
         let _ = config.set_max_write(128 << 10);
         let _ = config.add_capabilities(InitFlags::FUSE_PARALLEL_DIROPS);
         let _ = config.add_capabilities(InitFlags::FUSE_CACHE_SYMLINKS);
+        // The parts of a large direct write have to arrive in order.
+        config.remove_capabilities(InitFlags::FUSE_ASYNC_DIO);
         Ok(())
     }
 
@@ -291,34 +292,24 @@ impl Filesystem for Requests {
         &self,
         request: &Request,
         inode: INodeNo,
-        mode: Option<u32>,
-        uid: Option<u32>,
-        gid: Option<u32>,
-        size: Option<u64>,
-        accessed: Option<TimeOrNow>,
-        modified: Option<TimeOrNow>,
-        _: Option<SystemTime>,
+        changes: SetAttr,
         handle: Option<FileHandle>,
-        _: Option<SystemTime>,
-        _: Option<SystemTime>,
-        _: Option<SystemTime>,
-        _: Option<BsdFileFlags>,
         _: bool,
         reply: ReplyAttr,
     ) {
         let set_access = |it: &mut Attributes| {
-            it.mode = it.kind() | mode.unwrap_or(it.mode) & !S_IFMT;
-            it.uid = uid.unwrap_or(it.uid);
-            it.gid = gid.unwrap_or(it.gid);
+            it.mode = (changes.mode).map_or(it.mode, |mode| it.kind() | u32::from(mode.bits()));
+            it.uid = changes.uid.unwrap_or(it.uid);
+            it.gid = changes.gid.unwrap_or(it.gid);
         };
         match Inode::of(inode) {
             Inode::Replicated(ino) => self.on_files(reply, |files| {
-                if let Some(size) = size {
+                if let Some(size) = changes.size {
                     files.resize(ino, size, Writer::Thread(request.pid()))?;
                 }
                 files.update(ino, |it| {
                     set_access(it);
-                    it.mtime = match modified {
+                    it.mtime = match changes.mtime {
                         Some(TimeOrNow::SpecificTime(time)) => nanoseconds(time),
                         Some(TimeOrNow::Now) => now(),
                         None => it.mtime,
@@ -328,13 +319,6 @@ impl Filesystem for Requests {
             }),
             Inode::Local(number) => {
                 let file = handle.and_then(|handle| self.local_file(handle));
-                let changes = Changes {
-                    mode,
-                    uid,
-                    gid,
-                    size,
-                    times: [accessed, modified],
-                };
                 let changed = lock(&self.local).change(number, file.as_deref(), &changes);
                 let found = changed.and_then(|()| localized(lock(&self.local).attributes(number)?));
                 match (found, self.covered_by(number)) {
@@ -364,15 +348,18 @@ impl Filesystem for Requests {
         _: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        _: u32,
+        kind: FileType,
+        mode: Mode,
+        _: Mode,
         device: u32,
         owner: Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
         if device != 0 {
             return reply.error(Errno::EPERM);
         }
+        let mode = local::type_bits(kind) | u32::from(mode.bits());
         self.make(parent, name, mode, owner, "".as_ref(), reply);
     }
 
@@ -381,12 +368,20 @@ impl Filesystem for Requests {
         _: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        _: u32,
+        mode: Mode,
+        _: Mode,
         owner: Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
-        self.make(parent, name, S_IFDIR | mode, owner, "".as_ref(), reply);
+        self.make(
+            parent,
+            name,
+            S_IFDIR | u32::from(mode.bits()),
+            owner,
+            "".as_ref(),
+            reply,
+        );
     }
 
     fn symlink(
@@ -396,6 +391,7 @@ impl Filesystem for Requests {
         name: &OsStr,
         target: &Path,
         owner: Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
         self.make(parent, name, S_IFLNK | 0o777, owner, target.as_ref(), reply);
@@ -459,14 +455,16 @@ impl Filesystem for Requests {
         request: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        _: u32,
-        _: i32,
+        mode: Mode,
+        _: Mode,
+        _: OpenFlags,
         _: bool,
         owner: Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyCreate,
     ) {
         (self.opened)(request.pid());
+        let mode = S_IFREG | u32::from(mode.bits());
         match Inode::of(parent) {
             Inode::Replicated(parent) => self.on_files(reply, |files| {
                 let ino =
@@ -563,11 +561,11 @@ impl Filesystem for Requests {
         handle: FileHandle,
         offset: u64,
         length: u64,
-        mode: i32,
+        mode: fuser::FallocateFlags,
         reply: ReplyEmpty,
     ) {
         match Inode::of(inode) {
-            _ if mode != 0 => reply.error(Errno::EOPNOTSUPP),
+            _ if !mode.is_empty() => reply.error(Errno::EOPNOTSUPP),
             Inode::Replicated(ino) => {
                 self.on_files(reply, |files| files.allocate(ino, offset, length))
             }

@@ -125,11 +125,17 @@ impl<'a> Frames<'a> {
     /// Returns the pages and their numbers, in entry order. Numbers range from 1 to [`PAGE_NUMBER_MAX`]. If a number
     /// occurs twice, the later page wins.
     pub fn pages(&self) -> impl ExactSizeIterator<Item = (u32, &'a [u8])> + use<'a> {
-        let numbers = self.numbers.chunks_exact(WORD).map(|word| {
+        let numbers = self.numbers.as_chunks::<WORD>().0.iter().map(|word| {
             // The decoder has checked that the upper half is zero.
             u32::from_le_bytes([word[0], word[1], word[2], word[3]])
         });
-        numbers.zip(self.pages.chunks_exact(PAGE_SIZE))
+        numbers.zip(
+            self.pages
+                .as_chunks::<PAGE_SIZE>()
+                .0
+                .iter()
+                .map(|page| &page[..]),
+        )
     }
 
     /// Returns all pages, concatenated.
@@ -210,7 +216,7 @@ fn decode_frames<'a>(r: &mut Reader<'a>, piece: bool) -> Result<(Frames<'a>, boo
     let pages_size = count.checked_mul(PAGE_SIZE).ok_or(too_many)?;
     let start = r.offset();
     let numbers = r.bytes(numbers_size)?;
-    for (i, word) in numbers.chunks_exact(WORD).enumerate() {
+    for (i, word) in numbers.as_chunks::<WORD>().0.iter().enumerate() {
         let number = Reader::new(word).u64()?;
         if number == 0 || number > u64::from(PAGE_NUMBER_MAX) {
             return Err(malformed_at("page number", start + i * WORD));

@@ -107,7 +107,7 @@ fn build_application(dir: &Path, library: &Path) -> io::Result<PathBuf> {
         .current_dir(repository.join("compat-tests/go/v3"))
         .status()?;
     if !built.success() {
-        let why = "go/v3/transactions cannot be built (Go 1.21 and the package libsqlite3-dev)";
+        let why = "go/v3/transactions cannot be built (Go 1.27 and the package libsqlite3-dev)";
         return Err(io::Error::other(why));
     }
     Ok(program)

@@ -164,7 +164,7 @@ mod tests {
         assert!(total <= long);
         let faster = plan(7, 5, long, 2);
         assert_eq!(faster[0].lasting * 2, steps[0].lasting);
-        for cards in steps.chunks_exact(17) {
+        for cards in steps.as_chunks::<17>().0 {
             let has = |wanted: Fault| cards.iter().filter(|step| step.fault == wanted).count();
             assert_eq!(has(Fault::KillAll), 1);
             assert_eq!(has(Fault::DiskFull), 1);

@@ -133,9 +133,13 @@ fn built(file: &'static str, targets: &[&str]) -> Option<PathBuf> {
     static FRESH: Mutex<BTreeSet<&str>> = Mutex::new(BTreeSet::new());
     let this = env::current_exe().ok()?;
     let mut dir = this.parent()?;
-    let is_test = dir.ends_with("deps");
-    if is_test {
-        dir = dir.parent()?;
+    // Cargo puts a test into `build/PACKAGE/HASH/out`.
+    if let Some(build) = dir
+        .ancestors()
+        .nth(3)
+        .filter(|it| it.ends_with("build") && dir.ends_with("out"))
+    {
+        dir = build.parent()?;
         let mut fresh = FRESH.lock().unwrap_or_else(PoisonError::into_inner);
         if env::var_os("DQ_BUILT").is_none() && !fresh.contains(file) {
             cargo_build(dir)?.args(targets).succeeds();

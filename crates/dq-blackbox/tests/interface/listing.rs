@@ -44,6 +44,7 @@ pub(crate) fn of(crates: &Path, name: &str) -> String {
     }
     prettyplease::unparse(&syn::File {
         shebang: None,
+        frontmatter: None,
         attrs: Vec::new(),
         items: listing.items(&Names::new()),
     })
@@ -197,7 +198,7 @@ impl Listing<'_> {
     /// Adds an `impl` if its type or trait is in the listing and neither is private.
     fn add_impl(&mut self, source: &Source, module: &Names, mut item: ItemImpl) {
         let subject = path_of(&item.self_ty);
-        let interface = item.trait_.as_ref().map(|(_, path, _)| path);
+        let interface = item.trait_.as_ref().map(|(path, _)| path);
         let of_this_crate = |path: &&syn::Path| {
             let target = source.resolve(module, &names(path));
             (!matches!(target, Target::Foreign(_))).then_some((names(path), target))
@@ -370,13 +371,12 @@ fn hide_private(fields: &mut Fields) {
 fn clean(signature: &mut Signature) {
     for input in &mut signature.inputs {
         match input {
-            FnArg::Receiver(receiver) if receiver.reference.is_none() => receiver.mutability = None,
+            FnArg::Receiver(receiver) => receiver.mutability = None,
             FnArg::Typed(typed) => {
                 if let Pat::Ident(name) = &mut *typed.pat {
                     name.mutability = None;
                 }
             }
-            FnArg::Receiver(_) => {}
         }
     }
 }

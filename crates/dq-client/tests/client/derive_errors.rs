@@ -53,15 +53,22 @@ struct WithoutDefault(i64);
 enum Choice { One } // a struct with fields
 "#;
 
-/// Returns the latest build of this crate. There may be several, with different features.
-fn library(directory: &Path) -> PathBuf {
-    let files = fs::read_dir(directory).expect("it exists").flatten();
-    let builds = files.filter(|file| {
-        let name = file.file_name().to_string_lossy().into_owned();
+/// Returns what is in a directory.
+fn children(directory: impl AsRef<Path>) -> impl Iterator<Item = PathBuf> {
+    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
+    entries.map(|entry| entry.path())
+}
+
+/// Returns the metadata of the latest build of this crate. There may be several, with different features.
+fn library(outputs: &[PathBuf]) -> PathBuf {
+    let builds = outputs.iter().flat_map(children).filter(|file| {
+        let name = file.file_name().unwrap_or_default().to_string_lossy();
         name.starts_with("libdq_client-") && name.ends_with(".rlib")
     });
     let latest = builds.max_by_key(|file| file.metadata().and_then(|it| it.modified()).ok());
-    latest.expect("this test was linked with one").path()
+    latest
+        .expect("this test was linked with one")
+        .with_extension("rmeta")
 }
 
 #[test]
@@ -69,16 +76,19 @@ fn misuse_is_reported_where_it_is_written() {
     let scratch = tempfile::tempdir().expect("a directory");
     fs::write(scratch.path().join("misuse.rs"), PROGRAM).expect("written");
     let test = env::current_exe().expect("it is known");
-    let dependencies = test.parent().expect("it is in a directory");
+    // Cargo puts each result into `build/PACKAGE/HASH/out`.
+    let builds = children(test.ancestors().nth(4).expect("Cargo has built it")).flat_map(children);
+    let outputs = Vec::from_iter(builds.map(|it| it.join("out")));
     let output = Command::new(env::var_os("RUSTC").unwrap_or("rustc".into()))
         .current_dir(scratch.path())
         .args(["misuse.rs", "--edition=2024", "--crate-type=lib"])
         .args(["--emit=metadata", "--error-format=short", "-Awarnings"])
-        .arg(format!("-Ldependency={}", dependencies.display()))
-        .arg(format!(
-            "--extern=renamed={}",
-            library(dependencies).display()
-        ))
+        .args(
+            outputs
+                .iter()
+                .map(|it| format!("-Ldependency={}", it.display())),
+        )
+        .arg(format!("--extern=renamed={}", library(&outputs).display()))
         .output();
     let errors = String::from_utf8(output.expect("rustc runs").stderr).expect("text");
     for (line, number) in PROGRAM.lines().zip(1..) {

@@ -49,7 +49,7 @@ impl Share {
     fn charge(&mut self, new: usize, most: usize) -> bool {
         let old = self.charged;
         let change = |used: usize| Some(used - old + new).filter(|used| new < old || *used <= most);
-        let fits = old == new || self.budget.0.fetch_update(Relaxed, Relaxed, change).is_ok();
+        let fits = old == new || self.budget.0.try_update(Relaxed, Relaxed, change).is_ok();
         if fits {
             self.charged = new;
         }

@@ -221,7 +221,7 @@ impl<W: Write> Shell<'_, W> {
             Some(separator) => Some(separator),
             None if is_ascii => Some("\x1f"),
             None if options.has("csv") => None,
-            None => Some(separators.column.as_str()).filter(|_| separators.are_chosen),
+            None => separators.are_chosen.then_some(separators.column.as_str()),
         };
         let separator = match chosen.map(str::as_bytes) {
             Some([separator]) => *separator,

@@ -165,21 +165,21 @@ impl World {
             let Some(link) = self.net.links.get_mut(id) else {
                 continue;
             };
-            for end in 0..2 {
+            for (side, end) in link.ends.iter_mut().enumerate() {
                 if let End::Accepted {
                     node, incarnation, ..
                 }
                 | End::Outbound {
                     node, incarnation, ..
-                } = link.ends[end]
+                } = *end
                     && (node, incarnation) == ended
                 {
-                    link.ends[end] = End::Gone;
+                    *end = End::Gone;
                     // The kernel closes the connections of a dead process; a machine without power
                     // does not.
                     if crash_kind == Crash::Kill {
                         let at = self.now + self.plan.delay.1;
-                        self.events.push(at, Event::Broken(id, 1 - end));
+                        self.events.push(at, Event::Broken(id, 1 - side));
                     }
                 }
             }

@@ -2,6 +2,11 @@
 //!
 //! The `open` functions are variadic. On Linux, a further integer arrives as a named one would, and is ignored if unset.
 
+#![allow(
+    invalid_runtime_symbol_definitions,
+    reason = "`open` has to unwind, which its declaration in the standard library does not allow"
+)]
+
 use std::ffi::{CStr, c_char, c_int, c_uint, c_void};
 use std::ptr::null_mut;
 use std::sync::atomic::{AtomicPtr, Ordering::Relaxed};

@@ -114,7 +114,10 @@ impl Vfs {
             full_pathname,
             dl_open: forward!(base, dl_open(path: Text) -> *mut c_void),
             dl_error: forward!(base, dl_error(size: c_int, message: *mut c_char)),
-            dl_sym: forward!(base, dl_sym(library: *mut c_void, name: Text) -> *mut c_void),
+            dl_sym: forward!(
+                base,
+                dl_sym(library: *mut c_void, name: Text) -> *mut c_void
+            ),
             dl_close: forward!(base, dl_close(library: *mut c_void)),
             randomness: forward!(base, randomness(size: c_int, bytes: *mut c_char) -> c_int),
             sleep,

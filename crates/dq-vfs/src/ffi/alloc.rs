@@ -359,7 +359,7 @@ fn admit(bytes: usize, in_use: usize) -> bool {
     let taken = budget.taken();
     let state = if held <= EXEMPT_BYTES || in_use + bytes <= budget.bytes_max {
         State::Limited { budget, held }
-    } else if (taken.fetch_update(Ordering::Relaxed, Ordering::Relaxed, one_more)).is_ok() {
+    } else if (taken.try_update(Ordering::Relaxed, Ordering::Relaxed, one_more)).is_ok() {
         State::HasPermit { budget }
     } else {
         WAS_REFUSED.set(true);

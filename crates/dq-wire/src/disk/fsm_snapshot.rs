@@ -142,7 +142,7 @@ impl<'a> WalFrames<'a> {
             return Err(malformed_at("WAL size", wal.len()));
         }
         let mut database_pages = None;
-        for (i, frame) in frames.chunks_exact(FRAME_SIZE).enumerate() {
+        for (i, frame) in frames.as_chunks::<FRAME_SIZE>().0.iter().enumerate() {
             if !(1..=PAGE_NUMBER_MAX).contains(&big_endian(frame, 0)) {
                 let offset = WAL_HEADER_SIZE + i * FRAME_SIZE;
                 return Err(malformed_at("WAL page number", offset));
@@ -162,7 +162,9 @@ impl<'a> WalFrames<'a> {
     /// Returns the pages and their numbers in the order they were written. Later frames override earlier ones.
     pub fn pages(&self) -> impl ExactSizeIterator<Item = (u32, &'a [u8])> + use<'a> {
         self.frames
-            .chunks_exact(FRAME_SIZE)
+            .as_chunks::<FRAME_SIZE>()
+            .0
+            .iter()
             .map(|frame| (big_endian(frame, 0), &frame[FRAME_HEADER_SIZE..]))
     }
 

@@ -71,8 +71,8 @@ impl Metadata {
     pub fn encode(&self) -> [u8; Metadata::SIZE] {
         let mut file = [0; Metadata::SIZE];
         let words = [Metadata::FORMAT, self.version, self.term, self.voted_for];
-        for (slot, word) in file.chunks_exact_mut(WORD).zip(words) {
-            slot.copy_from_slice(&word.to_le_bytes());
+        for (slot, word) in file.as_chunks_mut::<WORD>().0.iter_mut().zip(words) {
+            *slot = word.to_le_bytes();
         }
         file
     }

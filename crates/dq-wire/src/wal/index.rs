@@ -77,7 +77,7 @@ pub fn summary(header: &[u8; HEADER_SIZE]) -> Summary {
 /// <https://sqlite.org/fileformat2.html#checksum_algorithm>.
 pub fn checksum(bytes: &[u8]) -> [u32; 2] {
     let mut sums = [0u32; 2];
-    for pair in bytes.chunks_exact(8) {
+    for pair in bytes.as_chunks::<8>().0 {
         let first = u32::from_ne_bytes([pair[0], pair[1], pair[2], pair[3]]);
         let second = u32::from_ne_bytes([pair[4], pair[5], pair[6], pair[7]]);
         sums[0] = sums[0].wrapping_add(first).wrapping_add(sums[1]);

@@ -25,9 +25,10 @@ impl ErasureMarker {
     /// Creates or removes the file. The next snapshot makes that durable. After a failure, the next call tries again.
     pub(super) fn set(&self, is_pending: bool) {
         if let Some(exists) = lock(&self.exists).as_mut().filter(|it| **it != is_pending) {
-            let changed = match is_pending {
-                true => self.disk.create(FILE).map(drop),
-                false => self.disk.remove(FILE),
+            let changed = if is_pending {
+                self.disk.create(FILE).map(drop)
+            } else {
+                self.disk.remove(FILE)
             };
             if let Err(error) = changed {
                 log::debug!("{error}");
