@@ -155,6 +155,53 @@ def backup(box: Sandbox) -> None:
     box.paste("Restore into a new cluster")
     assert box.sql("SELECT text FROM note") == notes
     wait_until_backed_up("new")
+    lose_cluster(box, "dq")
+    assert not box.run("kubectl get jobs -o name")
+
+
+def drill(box: Sandbox) -> None:
+    """Releases beside a running one: a rehearsal, and one with the same location. Then a restore that is interrupted."""
+
+    def has_backed_up(text: str) -> bool:
+        restore = "kubectl exec dq-0 -- dq-server restore --latest --database notes --as copy --replace /backup"
+        return bool(box.run(restore) and box.sql(f"SELECT 1 FROM note WHERE text = '{text}'", database="copy"))
+
+    def add_note(text: str) -> None:
+        box.sql(f"CREATE TABLE IF NOT EXISTS note (text TEXT); INSERT INTO note VALUES ('{text}')")
+        wait_for(f"the backup has the note {text!r}", lambda: has_backed_up(text))
+
+    def write(name: str) -> str:
+        return box.run(f"kubectl exec {name}-0 -- dq-server sql --database notes 'CREATE TABLE early (a)' 2>&1 || true")
+
+    add_backup_claim(box)
+    chart = "scripts/package/chart --set replicas=1,backup.claimName=dq-backups"
+    box.run(f"helm install dq {chart} --wait")
+    box.members(1)
+    add_note("before")
+    box.paste("Rehearse a restore")
+    assert box.sql("SELECT text FROM note", "drill") == ["before"]
+    lose_cluster(box, "drill")
+
+    # Its Job is still retrying when the release is uninstalled.
+    box.run(f"! helm install second {chart},restore.enabled=true --timeout 40s 2>&1")
+    wait_for("the Job is refused", lambda: "still writes there" in box.run("kubectl logs job/second-restore -c restore"))
+    assert "takes only a restore" in write("second")
+    lose_cluster(box, "second")
+    assert not box.run("kubectl get jobs -o name")
+    add_note("after")
+
+    # Loading this takes long enough to be interrupted, and comes after the notes.
+    rows = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 60000)"
+    box.sql(f"CREATE TABLE t AS {rows} SELECT randomblob(1000) FROM n", database="orders")
+    add_note("last")
+    lose_cluster(box, "dq")
+    loaded = "grep -qm1 ^notes: <(kubectl logs -f job/dq-restore -c restore 2>&1)"
+    evict = "kubectl delete pod -l job-name=dq-restore --grace-period 1"
+    install = f"helm install dq {chart},restore.enabled=true --timeout 10m"
+    box.run(f"{install} & helm=$!; until {loaded}; do kill -0 $helm; sleep 1; done; {evict}; wait $helm")
+    assert "notes: equals the backup" in box.run("kubectl logs -l job-name=dq-restore -c restore --tail -1")
+    assert box.sql("SELECT count(*) FROM t", database="orders") == ["60000"]
+    add_note("restored")
 
 
 def embedded(box: Sandbox) -> None:

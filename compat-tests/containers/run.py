@@ -33,6 +33,7 @@ Scenario = Callable[[Sandbox], None]
 
 # These mostly wait, so three run at a time. The longest come first.
 SIDE_BY_SIDE: list[Scenario] = [
+    on_kubernetes.drill,
     on_kubernetes.closing,
     on_kubernetes.upgrade,
     on_kubernetes.embedded,

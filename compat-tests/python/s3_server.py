@@ -7,8 +7,10 @@ prints the result on one line. It exits at the end of the input.
 import io
 import logging
 import os
+import re
 import sys
 import threading
+import urllib.parse
 
 for name in [name for name in os.environ if name.startswith("AWS_") or name.lower().endswith("_proxy")]:
     del os.environ[name]
@@ -23,6 +25,7 @@ moto = create_backend_app("s3")
 requests = []
 # "hold parts" and "hold downloads": those requests get no response. "refuse": the Nth request of the Nth backup fails.
 # "read only": all writes fail. "hold one tick": the next tick is stored, but gets no response.
+# "unsorted": listings are in descending order. "whole objects": ranges are ignored. "range with 200": as rclone answers.
 faults = set()
 held = []
 proxies = []
@@ -55,7 +58,25 @@ def application(environ, start_response):
     if (is_write and "read only" in faults) or ("refuse" in faults and method != "DELETE" and is_refused(path)):
         start_response("403 Forbidden", [])
         return [b"refused by the test"]
+    if is_download and "whole objects" in faults:
+        del environ["HTTP_RANGE"]
+    if is_download and "range with 200" in faults:
+        return moto(environ, lambda status, headers: start_response(status.replace("206", "200"), headers))
+    if "list-type" in environ["QUERY_STRING"] and "unsorted" in faults:
+        return unsorted_listing(environ, start_response)
     return moto(environ, start_response)
+
+
+def unsorted_listing(environ, start_response):
+    query = dict(urllib.parse.parse_qsl(environ["QUERY_STRING"]))
+    start = query.pop("start-after", "~")
+    environ["QUERY_STRING"] = urllib.parse.urlencode(query)
+    listing = b"".join(moto(environ, lambda status, headers: None)).decode()
+    objects = re.findall("<Contents>.*?</Contents>", listing, re.DOTALL)
+    after = [item for item in reversed(objects) if re.search("<Key>(.*)</Key>", item)[1] < start]
+    rest = re.sub("<Contents>.*?</Contents>", "", listing, flags=re.DOTALL)
+    start_response("200 OK", [])
+    return [rest.replace("</ListBucketResult>", "".join(after) + "</ListBucketResult>").encode()]
 
 
 def keys_of(prefix):

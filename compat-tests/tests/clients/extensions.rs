@@ -58,7 +58,12 @@ fn own_schema_is_replicated_backed_up_and_restored_exactly() {
     fs::create_dir(&scheduled).expect("created");
     let options = Options::default().with(&["--snapshot-threshold=16", "--snapshot-trailing=16"]);
     let to = format!("--backup-to={}", scheduled.display());
-    let (mut first, http) = start_with(options.clone().with(&[&to, "--backup-every=1s"]));
+    let (mut first, http) =
+        start_with(
+            options
+                .clone()
+                .with(&[&to, "--backup-every=1s", "--backup-changes-every=off"]),
+        );
     let import = command(&first, "import --database app", &path("app")).succeeds();
     assert_eq!(import, "app: 9 tables, 6507 rows\n");
 

@@ -105,7 +105,10 @@ impl Store {
     fn node(&self) -> Server {
         let mut options = Options::quick(1).with(&["--backup-to", LOCATION]);
         options.environment.clone_from(&self.variables);
-        testutil::start(Kind::Dq, options.with(&["--backup-every", "1s"]))
+        testutil::start(
+            Kind::Dq,
+            options.with(&["--backup-every=1s", "--backup-changes-every=off"]),
+        )
     }
 
     /// Puts one backup into `s3://bucket/q`, of databases that each hold their index. Returns its name.
@@ -304,6 +307,21 @@ fn save(node: &Server, location: &Location, id: i64) -> SystemTime {
         (state, time) if state["app"].contains_key(&id) => Ok(time),
         other => Err(format!("{other:?}")),
     })
+}
+
+#[test]
+fn store_that_is_unlike_s3_works_or_is_named_at_the_first_backup() {
+    let mut store = or_return!(Store::start(&[]));
+    store.eval("faults.update(['unsorted', 'whole objects'])");
+    let location = store.location();
+    let node = testutil::start(Kind::Dq, location.options(Options::quick(1), "100ms"));
+    pool([&node], "app").run("CREATE TABLE t (id INTEGER PRIMARY KEY, v)");
+    wait_for_log(TIMEOUT, &node, "supports GetObject with ranges");
+    store.eval("faults.remove('whole objects'), faults.add('range with 200')");
+    let times = [1, 2, 3].map(|id| save(&node, &location, id));
+    assert_contains!(node.log(), "does not sort its keys");
+    let (state, _) = location.restore(Some(times[1])).expect("restored");
+    assert_eq!(state["app"].len(), 2);
 }
 
 #[test]

@@ -6,7 +6,7 @@ use crate::commands::commands;
 use crate::pages::{BACKUPS, program};
 use crate::site::{STATUS, Site};
 
-const RUN: &str = "dq-server run --address 10.0.0.1:9000 --dir /var/lib/dq --peers 10.0.0.1:9000,10.0.0.2:9000,10.0.0.3:9000 --backup-to /mnt/backup --backup-changes-every 1s";
+const RUN: &str = "dq-server run --address 10.0.0.1:9000 --dir /var/lib/dq --peers 10.0.0.1:9000,10.0.0.2:9000,10.0.0.3:9000 --backup-to /mnt/backup";
 const APP: &str = "dq-server sql --server 10.0.0.1:9000 --database app -c";
 const COUNT: &str = "\"SELECT count(*) FROM customer\"";
 

@@ -201,6 +201,43 @@ fn scaling_changes_no_pod() {
 }
 
 #[test]
+fn restore_from_another_location_only_reads_it() {
+    needs!("helm");
+    for (values, argument, claims) in [
+        (
+            "restore.from=s3://a/b,backup.secretName=keys",
+            "s3://a/b",
+            0,
+        ),
+        ("restore.from=a", "/source", 1),
+        ("restore.from=a/b,backup.claimName=c", "/source", 3),
+        (
+            "restore.from=a/b,backup.claimName=a,backup.directory=c",
+            "/source",
+            2,
+        ),
+    ] {
+        let rendered = render(&format!("restore.enabled=true,{values}"));
+        assert!(
+            rendered.contains(&format!("- \"{argument}\"\n")),
+            "{values}"
+        );
+        assert_eq!(rendered.matches("claimName: ").count(), claims, "{values}");
+        assert_eq!(rendered.contains("/source, readOnly: true"), claims > 0);
+        assert!(!rendered.contains("--take-over"));
+    }
+}
+
+#[test]
+fn changes_are_turned_off_with_or_without_quotes() {
+    needs!("helm");
+    for value in ["off", "false"] {
+        let rendered = render(&format!("backup.claimName=a,backup.changesEvery={value}"));
+        assert!(rendered.contains("DQ_BACKUP_CHANGES_EVERY\n              value: \"off\""));
+    }
+}
+
+#[test]
 fn values_that_cannot_work_are_refused_with_the_reason() {
     needs!("helm");
     let cases = "\
@@ -214,6 +251,11 @@ fn values_that_cannot_work_are_refused_with_the_reason() {
         fullnameOverride=my.db: becomes a host name
         restore.enabled=true: no location
         backup.encryptTo={key}: no location
+        restore.from=s3://a/b: set restore.enabled
+        restore.enabled=true,restore.from=/backup: from
+        restore.enabled=true,restore.from=a/b/,backup.claimName=a,backup.directory=b: another location
+        restore.enabled=true,restore.from=a,backup.claimName=a: another location
+        restore.enabled=true,restore.from=s3://a/b,backup.url=s3://a/b/: another location
         backup.claimName=a,restore.at=2026-12-29T14:03:07Z: set restore.enabled
         backup.claimName=a,backup.every=1x: every
         backup.claimName=a,backup.encryptTo={key},restore.enabled=true: need their key

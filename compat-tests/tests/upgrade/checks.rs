@@ -54,6 +54,10 @@ pub(crate) fn backup_is_one_stream(deployment: &Deployment) {
         let mut list = Command::new(release.file(Host::Server));
         list.args(["list-backups", "--verify", &backups.path]);
         list.succeeds();
+        let dir = tempfile::tempdir().expect("a directory");
+        let mut restore = Command::new(release.file(Host::Server));
+        restore.args(["restore", "--latest", &backups.path, "--to"]);
+        restore.arg(dir.path().join("restored")).succeeds();
     }
 }
 

@@ -47,8 +47,13 @@ impl Download {
     }
 
     /// Receives the pages.
-    pub(crate) fn pages(&mut self) -> impl Iterator<Item = io::Result<[u8; PAGE_SIZE]>> {
+    pub fn pages(&mut self) -> impl Iterator<Item = io::Result<[u8; PAGE_SIZE]>> {
         (0..self.page_count).map(|_| array(&mut self.body).map_err(interrupted))
+    }
+
+    /// Returns whether a WAL follows the pages, which have to be received first.
+    pub fn has_wal(&mut self) -> io::Result<bool> {
+        Ok(!self.wal()?.is_empty())
     }
 
     /// Passes the database on as a standalone file. This cannot apply a WAL, and withholds the last page if there is one,
@@ -59,7 +64,7 @@ impl Download {
             if number == 1 {
                 page[JOURNAL_MODE_AT..][..2].copy_from_slice(&ROLLBACK_JOURNAL);
             }
-            if number == self.page_count && !self.wal()?.is_empty() {
+            if number == self.page_count && self.has_wal()? {
                 return Err(io::Error::other("the leader has changed: try again"));
             }
             out.write_all(&page)?;

@@ -9,7 +9,8 @@ use dq_server::Node;
 
 use crate::encryption::Recipient;
 use crate::scheduled::{
-    Local, Progress, Settings, Source, Writer, check_interval, check_tick_interval,
+    Local, Progress, Retention, Settings, Source, StandingBy, Writer, check_interval,
+    check_tick_interval,
 };
 use crate::store::{self, Location, Store};
 
@@ -21,6 +22,7 @@ use crate::store::{self, Location, Store};
 pub struct Backup {
     source: Arc<Local>,
     writer: Writer,
+    standing_by: Option<StandingBy>,
     /// The backup is continuous, and [`Backup::stop_node`] has not been called.
     owes_last_changes: bool,
 }
@@ -35,25 +37,21 @@ impl Backup {
         let text = location.as_ref().to_str();
         BackupBuilder {
             location: text.map_or(Err("it is not valid UTF-8".to_owned()), store::parse),
-            every: Duration::from_secs(24 * 60 * 60),
-            keep: 7,
-            changes_every: None,
+            retention: Retention::default(),
+            changes_every: Some(Duration::from_secs(1)),
             compress: false,
             recipients: Vec::new(),
         }
     }
 
-    /// Stops the node as [`Node::stop`] does. With [`BackupBuilder::changes_every`], a leader also stores its last changes.
-    /// If the store does not take them within a few seconds, it logs a warning and stops anyway. Without
-    /// `changes_every`, this neither makes a backup nor finishes one.
-    ///
-    /// To stop a whole cluster with all its writes in the backup, end the traffic two intervals earlier, or stop the leader last.
+    /// Stops the node as [`Node::stop`] does, and stores the last changes, unless the cluster goes on and its leader will. That
+    /// can take ten seconds. If only full backups are made, this neither makes one nor finishes one.
     ///
     /// # Errors
-    /// As [`Node::stop`].
+    /// As [`Node::stop`]. It also fails if the backup may lack the last changes, which are then still in the data directory.
     pub fn stop_node(mut self, node: Node) -> Result<(), Error> {
-        self.owes_last_changes = false;
-        self.writer.stop_node(node).map_err(Error::new)
+        (self.owes_last_changes, self.standing_by) = (false, None);
+        (self.writer.stop_node(&self.source, node)).map_err(Error::new)
     }
 
     /// The async version of [`Backup::stop_node`].
@@ -61,7 +59,7 @@ impl Backup {
     /// Requires the `tokio` feature.
     ///
     /// # Errors
-    /// As [`Node::stop`].
+    /// As [`Backup::stop_node`].
     #[cfg(feature = "tokio")]
     pub async fn stop_node_async(self, node: Node) -> Result<(), Error> {
         let stopping = tokio::task::spawn_blocking(move || self.stop_node(node));
@@ -91,8 +89,7 @@ impl fmt::Debug for Backup {
 #[must_use]
 pub struct BackupBuilder {
     location: Result<Location, String>,
-    every: Duration,
-    keep: u32,
+    retention: Retention,
     changes_every: Option<Duration>,
     compress: bool,
     /// Parsed at once, so that a private key that was given by mistake is not kept.
@@ -102,20 +99,21 @@ pub struct BackupBuilder {
 impl BackupBuilder {
     /// Sets the time between two full backups, from one second to one year. Default: one day.
     pub fn every(mut self, interval: Duration) -> Self {
-        self.every = interval;
+        self.retention.every = Some(interval);
         self
     }
 
-    /// Sets how many good full backups are kept, with the changes since the oldest. Default: 7.
+    /// Sets how many good full backups are kept, with the changes since the oldest. Default: 7, or more if an earlier writer
+    /// of the location was told to keep more.
     pub fn keep(mut self, count: u32) -> Self {
-        self.keep = count;
+        self.retention.keep = Some(count);
         self
     }
 
-    /// Also stores the changes at this interval, from 10 ms to one minute, so that `dq-server restore --at` can go back to
-    /// any time. By default, only full backups are made.
-    pub fn changes_every(mut self, interval: Duration) -> Self {
-        self.changes_every = Some(interval);
+    /// Sets how often the changes are stored, from 10 ms to one minute. With `None`, only full backups are made, and `dq-server
+    /// restore --at` cannot go back to the times between them. Default: one second.
+    pub fn changes_every(mut self, interval: impl Into<Option<Duration>>) -> Self {
+        self.changes_every = interval.into();
         self
     }
 
@@ -137,6 +135,8 @@ impl BackupBuilder {
     /// Starts the backups of a node, which need not be ready yet. This waits neither for the cluster nor for the store, so
     /// async code can call it too.
     ///
+    /// Call it before the first write. If the cluster is empty and the location belongs to another one, it then takes only a restore.
+    ///
     /// # Errors
     /// A setting or an `AWS_…` variable is invalid, and the message names it; the node has backups already; or a thread
     /// cannot be started. A store that is missing, full or unreachable is not an error: the backups keep trying, and
@@ -154,24 +154,27 @@ impl BackupBuilder {
         // The leader needs these options, even if the store does not respond.
         source.report(&Progress::default());
         let owes_last_changes = settings.changes_every.is_some();
-        let started = Writer::start(source.clone(), store, settings, dir);
-        let writer = started
+        let started = Writer::start(source.clone(), store, settings, dir)
+            .and_then(|writer| Ok((StandingBy::start(&source, &writer)?, writer)));
+        let (standing_by, writer) = started
             .inspect_err(|_| source.detach())
             .map_err(Error::new)?;
         Ok(Backup {
             source,
             writer,
+            standing_by: Some(standing_by),
             owes_last_changes,
         })
     }
 
     /// Checks the settings, and opens the store without connecting.
     pub(crate) fn open(self, dir: Option<&Path>) -> Result<(Settings, Arc<dyn Store>), Error> {
-        let keep = Some(self.keep).filter(|keep| *keep > 0);
+        let keep = Some(self.retention.keep()).filter(|keep| *keep > 0);
         let changes_every = self.changes_every.map(check_tick_interval).transpose();
         let recipients: Result<_, _> = self.recipients.into_iter().collect();
         let settings = Settings {
-            every: named("every", check_interval(self.every))?,
+            every: named("every", check_interval(self.retention.every()))?,
+            given: self.retention,
             keep: named("keep", keep.ok_or("it has to be at least 1"))?,
             changes_every: named("changes_every", changes_every)?,
             compress: self.compress,

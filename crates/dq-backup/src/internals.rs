@@ -8,7 +8,7 @@ pub use crate::download::Download;
 pub use crate::encryption::{Identities, Recipient};
 pub use crate::follow::source::RemoteSource;
 pub use crate::scheduled::{
-    INCOMPLETE, POLL_INTERVAL, RETRY, Settings, TakeOver, Writer, check_interval,
+    INCOMPLETE, POLL_INTERVAL, RETRY, Retention, Settings, TakeOver, Writer, check_interval,
     check_tick_interval,
 };
 pub use crate::selection::is_user_data;

@@ -5,12 +5,10 @@
 //! restores them.
 //!
 //! ```no_run
-//! # use std::time::Duration;
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! # let node = dq_server::Node::temporary()?;
-//! let settings = dq_backup::Backup::builder("/mnt/backup").changes_every(Duration::from_secs(1));
-//! let backup = settings.start(&node)?;
-//! // Serve requests. Then, in place of `node.stop()`:
+//! let backup = dq_backup::Backup::builder("/mnt/backup").start(&node)?;
+//! // Migrate, and serve requests. Then, in place of `node.stop()`:
 //! backup.stop_node(node)?;
 //! # Ok(())
 //! # }
@@ -44,6 +42,7 @@ mod scheduled;
 mod selection;
 mod store;
 mod stored;
+mod strangers;
 mod temporary;
 mod write;
 

@@ -29,6 +29,9 @@ pub struct Manifest {
     /// The log index of a scheduled backup that has no position.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) index: Option<u64>,
+    /// The [tenure](crate::scheduled::Owner::tenure) of the cluster that has made a scheduled backup.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) owner: Option<String>,
     #[serde(flatten)]
     pub(crate) packing: Packing,
     /// Its databases.
@@ -57,6 +60,7 @@ impl Manifest {
             packing: Packing::default(),
             changes: None,
             index: None,
+            owner: None,
             files: Vec::new(),
         }
     }

@@ -39,6 +39,14 @@ pub struct Stored {
     name: String,
 }
 
+/// What a valid manifest says about where its backup comes from.
+#[derive(Default)]
+pub(crate) struct Origin {
+    pub(crate) position: Option<Position>,
+    pub(crate) owner: Option<String>,
+    pub(crate) is_encrypted: bool,
+}
+
 /// The databases of a backup as local files.
 pub struct Fetched {
     /// Where each database is.
@@ -120,8 +128,17 @@ impl Stored {
 
     /// Returns the backup's position in a continuous backup, if it has a valid manifest that states one.
     pub(crate) fn position(&self) -> Response<Option<Position>> {
+        Ok(self.origin()?.position)
+    }
+
+    pub(crate) fn origin(&self) -> Response<Origin> {
         let content = self.store.manifest(&self.name)?;
-        Ok(content.and_then(|content| Manifest::decode(&content).ok()?.changes))
+        let manifest = content.and_then(|content| Manifest::decode(&content).ok());
+        Ok(manifest.map_or_else(Origin::default, |it| Origin {
+            position: it.changes,
+            owner: it.owner,
+            is_encrypted: !it.packing.recipients.is_empty(),
+        }))
     }
 
     /// Describes each of these files that is missing or has the wrong size.

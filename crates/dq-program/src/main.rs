@@ -50,7 +50,7 @@ enum Command {
     ///
     /// SIGTERM and SIGINT stop it, and SIGHUP reloads its secret, certificates and passwords. Every option can also be set in the environment
     /// (--busy-timeout-ms as DQ_BUSY_TIMEOUT_MS) or in a file (--config). The exit status is 0 after a clean stop, 1
-    /// after a failure, and 2 if an option is invalid or missing.
+    /// after a failure or if the backup may lack the last changes, and 2 if an option is invalid or missing.
     ///
     /// Durations and sizes take a unit, as in 500ms, 30s, 64M or 4G. A bare number is in the unit that ends the option's
     /// name.
@@ -83,7 +83,7 @@ enum Command {
     /// Show the members of a cluster, their state, and what to do about any problem.
     ///
     /// The exit status is 0 if the cluster is healthy, 1 if a member is down or cannot acknowledge writes, and 2 if
-    /// there is no leader.
+    /// there is no leader. Without --wait, it is also 1 while the backup is overdue.
     Status(cmd::status::Status),
     /// List clients' running statements and open transactions, oldest first, or cancel one.
     ///

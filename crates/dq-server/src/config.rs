@@ -4,6 +4,8 @@ use dq_raft::log::writer::WriterOptions;
 use dq_wire::HostReport;
 use dq_wire::header::Header;
 
+use crate::node::request::restore_only::BackupLocation;
+
 /// The number of members to keep in each role.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RoleTargets {
@@ -82,6 +84,8 @@ pub struct Settings {
     pub first_members: usize,
     /// The node is reachable from other machines, and knows no other node to ask before it bootstraps an empty directory.
     pub bootstraps_alone: bool,
+    /// What is known about the location of the backups when the node starts.
+    pub backup_location: BackupLocation,
     /// The I/O layer can check a database's indexes.
     pub checks_indexes: bool,
     /// Send NULL in columns declared BOOLEAN, DATE, DATETIME or TIMESTAMP as NULL, not as false or an
@@ -171,6 +175,7 @@ impl Settings {
             searches: false,
             first_members: 0,
             bootstraps_alone: false,
+            backup_location: BackupLocation::NotForeign,
             checks_indexes: false,
             null_in_typed_columns: true,
             follows_c_dqlite: false,

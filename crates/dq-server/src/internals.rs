@@ -13,6 +13,8 @@ pub use crate::io::sys::{clock, threads};
 pub use crate::join::{confirmation, plan};
 pub use crate::metrics::endpoint::MetricsEndpoint;
 pub use crate::metrics::text::backup_metrics_text;
+pub use crate::node::for_backups::{LastState, TermStart};
+pub use crate::node::request::restore_only::BackupLocation;
 pub use crate::offline;
 pub use crate::reader::Readers;
 pub use crate::reader::invalidation;

@@ -75,6 +75,7 @@ pub mod receipts;
 pub mod report;
 pub mod request;
 pub mod response;
+pub mod restore;
 pub mod rights;
 pub mod rows;
 pub mod sql;

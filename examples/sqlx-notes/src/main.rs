@@ -120,7 +120,7 @@ fn start_backup(node: &Node, arguments: &Arguments) -> Result<Option<Backup>, dq
     let Some(location) = &arguments.backup_to else {
         return Ok(None);
     };
-    let mut settings = Backup::builder(location).changes_every(Duration::from_secs(1));
+    let mut settings = Backup::builder(location);
     for key in &arguments.backup_encrypt_to {
         settings = settings.encrypt_to(key);
     }

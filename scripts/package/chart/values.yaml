@@ -67,14 +67,18 @@ backup:
   secretName: ""
   every: 1d
   keep: 7
+  # With "off", only full backups are made.
   changesEvery: 1s
   compress: false
   # Public keys from `age-keygen`.
   encryptTo: []
 
-# Makes `helm install` load the new cluster from the location under `backup`, and take that location over. An upgrade ignores this.
+# Makes `helm install` load the new cluster from the location under `backup`, and take that location over. An upgrade
+# ignores this, and a repeat by Argo CD changes nothing.
 restore:
   enabled: false
+  # Another location, which is only read: s3://BUCKET/PREFIX, or CLAIM or CLAIM/DIRECTORY for a volume claim.
+  from: ""
   # A time such as 2026-12-29T14:03:07Z. Default: the latest state.
   at: ""
   # For encrypted backups, a Secret with the file from `age-keygen` under the key backup.key.

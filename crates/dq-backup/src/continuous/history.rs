@@ -9,11 +9,12 @@ use std::time::Duration;
 use super::periods::{IDLE_MAX, Period, Survey};
 use super::runs::{LAST, Runs, damaged_ticks};
 use super::ticker::CONFIRMED_FOR;
-use super::{Position, Time};
+use super::{Position, Run, Time};
 use crate::Result;
 use crate::scheduled::RETRY;
 use crate::store::{Entry, State, Store, Unavailable, in_parallel};
-use crate::stored::Stored;
+use crate::stored::{Origin, Stored};
+use crate::strangers;
 
 /// A full backup that belongs to a stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -30,6 +31,10 @@ pub struct History {
     pub(super) bases: Vec<Base>,
     /// The ticks that have failed [`History::verify`].
     pub(super) damaged: BTreeSet<Position>,
+    /// The backups that another cluster has added, which are left out together with their streams.
+    pub strangers: Vec<Entry>,
+    /// The backups that are not encrypted, although an earlier one is. No writer adds such a backup.
+    unencrypted: Vec<Entry>,
     /// The newest complete backup without a stream.
     plain: Option<Entry>,
     /// Why an older manifest could not be read. Its times must not be taken for a gap.
@@ -41,12 +46,11 @@ impl History {
     pub fn read(store: &Arc<dyn Store>, entries: &[Entry]) -> Result<History> {
         let complete = entries.iter().filter(|it| it.state != State::Unfinished);
         let complete: Vec<Entry> = complete.copied().collect();
-        let read = |entry: &Entry| Ok(Stored::of(store, &entry.name()).position());
-        let (mut bases, mut plain, mut unread) = (Vec::new(), None, None);
-        for (&entry, position) in complete.iter().zip(in_parallel(&complete, |_| 0, read)) {
-            match position? {
-                Ok(Some(position)) => bases.push(Base { entry, position }),
-                Ok(None) => plain = Some(entry),
+        let read = |entry: &Entry| Ok(Stored::of(store, &entry.name()).origin());
+        let (mut origins, mut unread) = (Vec::new(), None);
+        for (&entry, origin) in complete.iter().zip(in_parallel(&complete, |_| 0, read)) {
+            match origin? {
+                Ok(origin) => origins.push((entry, origin)),
                 Err(error) if Some(&entry) == complete.last() => return Err(error.into()),
                 // A lifecycle rule may have archived it.
                 Err(error) => {
@@ -55,8 +59,26 @@ impl History {
                 }
             }
         }
-        // A stream of format 1 may have no ticks.
+        let strangers = strangers::among(&**store, &origins)?;
         let mut runs = Runs::list(&**store)?;
+        let (foreign, own): (Vec<_>, Vec<_>) =
+            (origins.iter()).partition(|(entry, _)| strangers.contains(entry));
+        let has_stream = |backups: &[&(Entry, Origin)], run: &Run| {
+            let mut positions = backups.iter().filter_map(|(_, origin)| origin.position);
+            positions.any(|it| it.run.stream == run.stream)
+        };
+        (runs.0).retain(|run| has_stream(&own, run) || !has_stream(&foreign, run));
+        let (mut bases, mut plain, mut unencrypted) = (Vec::new(), None, Vec::new());
+        let mut was_encrypted = false;
+        for &(entry, ref origin) in own {
+            match origin.position {
+                Some(position) => bases.push(Base { entry, position }),
+                None => plain = Some(entry),
+            }
+            unencrypted.extend((was_encrypted && !origin.is_encrypted).then_some(entry));
+            was_encrypted |= origin.is_encrypted;
+        }
+        // A stream of format 1 may have no ticks.
         runs.0.extend(bases.iter().map(|base| base.position.run));
         runs.0.sort();
         runs.0.dedup();
@@ -64,6 +86,8 @@ impl History {
             store: store.clone(),
             runs,
             bases,
+            strangers,
+            unencrypted,
             plain,
             unread,
             damaged: BTreeSet::new(),
@@ -203,6 +227,19 @@ impl History {
         }
     }
 
+    /// Fails if this state, or else the newest backup without a stream, is plaintext in a store of encrypted backups.
+    pub fn check_is_encrypted(&self, end: Option<Position>) -> Result<()> {
+        let entry = end.map_or(self.plain, |end| self.base_of(&end).map(|it| it.entry));
+        match entry.filter(|it| self.unencrypted.contains(it)) {
+            Some(entry) => bail!(
+                "{} is not encrypted, although an earlier backup is, so this cluster has probably not made it: move it \
+                 away, or restore it by its name",
+                self.backup(&entry)
+            ),
+            None => Ok(()),
+        }
+    }
+
     /// Returns the newest full backup from which this state descends.
     pub(super) fn base_of(&self, end: &Position) -> Option<Base> {
         let mut bases = self.bases.iter().copied();
@@ -229,7 +266,7 @@ impl History {
             }
             (Some(time), None) | (None, Some(time)) => nearest(time),
             (None, None) => format!(
-                "no usable backup there was made with --backup-changes-every: `dq-server list-backups {}` shows those \
+                "no usable backup there has the changes after it: `dq-server list-backups {}` shows those \
                  that can be restored by name",
                 self.store
             ),

@@ -1,4 +1,4 @@
-//! Continuous backup (`--backup-changes-every`) and point-in-time restore. `proto-spec/backup.md` has the format.
+//! Continuous backup and point-in-time restore. `proto-spec/backup.md` has the format.
 //!
 //! ```text
 //!                ┌───────── resume ◀───────────────┐

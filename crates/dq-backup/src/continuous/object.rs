@@ -50,8 +50,9 @@ impl Object {
             return Ok(whole.slice(range));
         }
         let (mut part, mut buffer) = (Vec::with_capacity(range.len()), Vec::new());
-        for index in range.start / CHUNK..range.end.div_ceil(CHUNK) {
-            let content = match &self.chunks[index] {
+        let indexes = range.start / CHUNK..range.end.div_ceil(CHUNK);
+        for (index, chunk) in indexes.clone().zip(&self.chunks[indexes]) {
+            let content = match chunk {
                 Chunk::Memory(content) => &content[..],
                 Chunk::Spilled(block) => {
                     buffer.resize(block.size(), 0);

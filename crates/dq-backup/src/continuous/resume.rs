@@ -1,12 +1,11 @@
 //! Finds the state from which a new run continues.
 
-use dq_client::Pool;
-
 use super::hashes::Hashes;
 use super::runs::{Listed, Runs, read_hashes};
 use super::{Position, tick};
 use crate::Result;
 use crate::encryption::Identities;
+use crate::scheduled::Source;
 use crate::store::{Response, Store};
 
 /// The last stored state.
@@ -80,7 +79,11 @@ pub(super) fn advance(
 
 /// Returns the cluster's key for page hashes, which would give away a short secret on an otherwise known page. It is
 /// kept beside the leases, and so is never backed up.
-pub(super) fn key(leases: &Pool) -> Result<Identities> {
+pub(super) fn key(source: &dyn Source) -> Result<Identities> {
+    if let [identity] = &source.records("backup_key", "identity")?[..] {
+        return Identities::parse(identity);
+    }
+    let leases = source.leases()?;
     let create =
         "CREATE TABLE IF NOT EXISTS backup_key (id INTEGER PRIMARY KEY, identity TEXT NOT NULL)";
     leases.execute(create, ())?;

@@ -3,6 +3,8 @@
 //! A run ends when the term changes, the queue overflows or is stuck, the clock jumps, or samples fail for a while. The next run
 //! always begins in the same way, from what the store has.
 
+mod last;
+
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -239,35 +241,13 @@ impl Ticker {
     fn key(&self) -> Result<Identities> {
         match self.context.settings.recipients[..] {
             [] => Ok(Identities::default()),
-            _ => resume::key(&self.context.source.leases()?),
+            _ => resume::key(&*self.context.source),
         }
     }
 
     /// Queues the first tick of a run: a bridge if possible, or else the empty tick 0 of a new stream. Returns its position.
     fn begin(&self, runs: &Runs, tip: Result<Tip>, sample: Sample, keys: Keys) -> Result<Position> {
-        let run = Run {
-            generation: runs
-                .highest()
-                .unwrap_or_default()
-                .generation
-                .saturating_add(1),
-            index: sample.index,
-            id: random() as u32,
-            stream: random(),
-            ..Run::default()
-        };
-        let mut active = Active {
-            keys,
-            last: Position {
-                run,
-                number: 0,
-                time: Time::of(sample.taken),
-                index: sample.index,
-            },
-            sampled: sample.taken,
-            sample,
-            unlisted: (0, 0),
-        };
+        let mut active = Active::new(runs, sample, keys);
         let store = &self.context.store;
         // The run must be known as this writer's own by the time that a listing can show it.
         let mut begun = lock(&self.begun);
@@ -460,6 +440,30 @@ impl Ticker {
 }
 
 impl Active {
+    /// Returns a run above all others, which begins a stream unless it gets a bridge.
+    fn new(runs: &Runs, sample: Sample, keys: Keys) -> Active {
+        let highest = runs.highest().unwrap_or_default();
+        let run = Run {
+            generation: highest.generation.saturating_add(1),
+            index: sample.index,
+            id: random() as u32,
+            stream: random(),
+            ..Run::default()
+        };
+        Active {
+            keys,
+            last: Position {
+                run,
+                number: 0,
+                time: Time::of(sample.taken),
+                index: sample.index,
+            },
+            sampled: sample.taken,
+            sample,
+            unlisted: (0, 0),
+        }
+    }
+
     /// Makes this new run a child of the stored one, and returns the time from which it continues.
     fn bridge(&mut self, tip: &Tip, queue: &Queue) -> Result<Time> {
         let (parent, mut first) = (tip.position, self.last);

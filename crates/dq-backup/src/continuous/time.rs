@@ -30,7 +30,7 @@ impl Time {
         Timestamp::from_millisecond(self.millis() + 1).map_or(self, Time)
     }
 
-    pub(super) fn millis(self) -> i64 {
+    pub(crate) fn millis(self) -> i64 {
         self.0.as_millisecond()
     }
 

@@ -69,7 +69,7 @@ impl RemoteSource {
         settings: Settings,
         scratch: &Path,
     ) -> Result<Writer> {
-        Ownership::new(store.clone(), self.clone()).check()?;
+        Ownership::new(store.clone(), self.clone(), settings.given).check()?;
         check_encryption(&*store, &settings.recipients)?;
         Writer::start(self.clone(), store, settings, scratch)
     }

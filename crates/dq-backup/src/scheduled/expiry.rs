@@ -10,17 +10,19 @@ use crate::continuous::Position;
 use crate::continuous::runs::{LAST, Runs};
 use crate::store::{Entry, State};
 use crate::stored::Stored;
+use crate::strangers;
 
 impl Scheduler {
     /// Deletes what `newest`, which must be whole, has made obsolete. While backups fail, the promised period ends at
     /// `now` instead, or else a full store would stay full.
     pub(super) fn delete_old(&self, newest: &Entry, now: Option<SystemTime>) -> Result<()> {
         let (store, settings) = (&self.context.store, &self.context.settings);
-        let (every, keep) = (
-            settings.every,
-            self.context.source.others()?.keep(settings)?,
-        );
-        let (runs, listed) = (Runs::list(&**store)?, store.backups()?);
+        let every = settings.every;
+        let keep = self.context.source.others()?.keep(settings)?;
+        let keep = keep.max(self.context.ownership.retention()?.count(every)) as usize;
+        let (runs, mut listed) = (Runs::list(&**store)?, store.backups()?);
+        let strangers = strangers::find(store, &listed)?;
+        listed.retain(|entry| !strangers.contains(entry));
         // Later names are a successor's, unless a clock was wrong.
         let is_overtaken = listed
             .iter()

@@ -73,7 +73,7 @@ impl Scheduler {
         files
             .manifest
             .describe(position, context.settings.packing());
-        files.manifest.index = index;
+        (files.manifest.index, files.manifest.owner) = (index, context.ownership.tenure());
         let bytes = size(&versions);
         let corrupt = self.write(&mut files, versions)?;
         if !corrupt.is_empty() {

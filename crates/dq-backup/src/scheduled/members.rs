@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use dq_client::{Member, NodeStatus, Pool, Role};
 use dq_wire::BackupSettings;
 
-use super::Settings;
+use super::{Retention, Settings};
 use crate::{Result, lock};
 
 /// How long to wait for a majority of the voters, and for the other members. One of those may be a dead leader.
@@ -21,20 +21,23 @@ pub(crate) struct Others(pub(super) BTreeMap<u64, Option<BackupSettings>>);
 
 impl Others {
     /// Returns how many backups a writer has to keep, so that no member's number or period is cut short.
-    pub(super) fn keep(&self, own: &Settings) -> Result<usize> {
-        let mut keep = u128::from(own.keep);
+    pub(super) fn keep(&self, own: &Settings) -> Result<u32> {
+        let mut keep = own.keep;
         for (id, other) in &self.0 {
             let Some(other) = other else {
                 bail!(
                     "node {id} runs an earlier release, which does not report its --backup-keep: upgrade it"
                 );
             };
-            let period = u128::from(other.every_ms) * u128::from(other.keep);
-            keep = keep
-                .max(other.keep.into())
-                .max(period.div_ceil(own.every.as_millis()));
+            let every = Duration::from_millis(other.every_ms);
+            keep = keep.max(Retention::of(every, other.keep).count(own.every));
         }
-        Ok(keep.min(u32::MAX.into()) as usize)
+        Ok(keep)
+    }
+
+    /// Returns whether a member is known to make no backups.
+    pub(super) fn lacks_backups(&self, id: u64) -> bool {
+        matches!(self.0.get(&id), Some(Some(settings)) if !settings.is_on())
     }
 
     /// Fails if a member encrypts its backups.
@@ -52,20 +55,36 @@ impl Others {
 }
 
 /// Asks the members. One that does not respond counts with what it said last.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct Poll(Arc<Mutex<Others>>);
 
 impl Poll {
+    /// Returns what the members have said last.
+    pub(super) fn known(&self) -> Others {
+        lock(&self.0).clone()
+    }
+
+    /// Asks one member.
+    pub(super) fn ask_one(
+        &self,
+        pool: &Pool,
+        id: u64,
+        address: &str,
+    ) -> Result<Option<BackupSettings>> {
+        let settings = settings(pool.cluster().timeout(Some(TIMEOUT)).status_at(address)?);
+        lock(&self.0).0.insert(id, settings.clone());
+        Ok(settings)
+    }
+
     /// # Errors
     /// The options of a majority are not known, so those of node `own` may be the odd ones.
     pub(super) fn ask(&self, pool: &Pool, own: u64) -> Result<Others> {
         let members = pool.cluster().members()?;
         let (sender, responses) = crossbeam_channel::unbounded();
         for Member { id, address, .. } in members.iter().filter(|it| it.id != own).cloned() {
-            let (pool, known, sender) = (pool.clone(), self.0.clone(), sender.clone());
+            let (pool, poll, sender) = (pool.clone(), self.clone(), sender.clone());
             thread::Builder::new().spawn(move || {
-                if let Ok(status) = pool.cluster().timeout(Some(TIMEOUT)).status_at(&address) {
-                    lock(&known).0.insert(id, settings(status));
+                if poll.ask_one(&pool, id, &address).is_ok() {
                     // A late response counts the next time.
                     let _ = sender.send(id);
                 }

@@ -13,27 +13,30 @@ mod retention;
 mod scheduler;
 mod scrub;
 mod source;
+mod standing_by;
+mod stop;
 mod take_over;
 #[cfg(test)]
 pub(crate) mod tests;
+mod witness;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
-use dq_server::Node;
 use dq_wire::BackupSettings;
 
 pub(crate) use self::owner::Owner;
 pub(crate) use self::ownership::Ownership;
 pub(crate) use self::reporter::Progress;
 use self::reporter::Reporter;
+pub use self::retention::Retention;
 use self::scheduler::Scheduler;
 pub(crate) use self::source::{Local, Sample, Source, Versions};
+pub(crate) use self::standing_by::StandingBy;
 pub use self::take_over::TakeOver;
-use super::continuous::Run;
 use super::continuous::ticker::{HEARTBEAT, Ticker};
 use super::encryption::Recipient;
 use super::manifest::Manifest;
@@ -50,9 +53,6 @@ const INTERVAL_MAX: Duration = Duration::from_secs(366 * 24 * 60 * 60);
 
 /// The minimum of `--backup-changes-every`.
 const TICK_INTERVAL_MIN: Duration = Duration::from_millis(10);
-
-/// How long a stopping leader waits for the first full backup of its stream.
-const BASE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Maximum delay before retrying a failed backup. Also the clock skew tolerated between nodes.
 pub const RETRY: Duration = Duration::from_secs(5 * 60);
@@ -83,6 +83,8 @@ pub struct Settings {
     pub every: Duration,
     /// The number of good full backups to keep.
     pub keep: u32,
+    /// Which of those two were given, and so replace the retention that the store has recorded.
+    pub given: Retention,
     /// The time between two ticks, if the backup is continuous.
     pub changes_every: Option<Duration>,
     /// Whether full backups are compressed.
@@ -159,7 +161,7 @@ impl Writer {
         let (sender, stop) = bounded(0);
         let scheduler = Scheduler::new(Arc::new(Context {
             reporter: Reporter::new(source.clone()),
-            ownership: Ownership::new(store.clone(), source.clone()),
+            ownership: Ownership::new(store.clone(), source.clone(), settings.given),
             source,
             store,
             settings,
@@ -197,48 +199,6 @@ impl Writer {
         let is_restorable =
             |_| self.context.sleep(POLL_INTERVAL) && self.context.reporter.is_restorable();
         self.ticker.as_deref().is_none_or(Ticker::drain) && (0..50).any(is_restorable)
-    }
-
-    /// Stops the node, and backs up its last changes.
-    pub(crate) fn stop_node(&self, node: Node) -> Result<()> {
-        let Some(ticker) = &self.ticker else {
-            return Ok(node.stop()?);
-        };
-        // Only a leader can begin a run, and a successor may never come.
-        if !ticker.prepare_to_stop() || !self.wait_for_base(ticker) {
-            log::warn!("{INCOMPLETE}");
-        }
-        let meter = node.meter().clone();
-        let before = meter.status();
-        let stopped = node.stop_with(|| {
-            if ticker.flush() {
-                return;
-            }
-            // If all nodes stop together, any of them can be elected while it stops, when it is too late to begin a run.
-            // A leader that has only handed over has already taken its last tick, or has warned.
-            let was_elected = before.zip(meter.status()).is_some_and(|(before, now)| {
-                now.term != before.term && (now.leading || !before.leading)
-            });
-            if was_elected || ticker.position().is_some() {
-                log::warn!("{INCOMPLETE}");
-            }
-        });
-        ticker.drain();
-        Ok(stopped?)
-    }
-
-    /// Waits a few seconds for the first full backup of a new stream, whose ticks are of no use without it. Returns false
-    /// if it gives up.
-    fn wait_for_base(&self, ticker: &Ticker) -> bool {
-        let (reporter, began) = (&self.context.reporter, Instant::now());
-        let lacks_base = |run: Run| run.first == 0 && !reporter.has_base(run);
-        while ticker.position().is_some_and(|tick| lacks_base(tick.run)) {
-            if reporter.is_failing() || began.elapsed() >= BASE_TIMEOUT {
-                return false;
-            }
-            self.context.sleep(POLL_INTERVAL);
-        }
-        true
     }
 }
 

@@ -4,6 +4,8 @@
 //!   IDENTITY IDENTITY      twice, or `-` for a cluster that has none
 //!   ID ADDRESS             one line per member at the last backup
 //!   claim RANDOM [NAME]    absent if an earlier release wrote the file
+//!   every_ms=NUMBER        the retention, as far as a writer has been given it
+//!   keep=NUMBER
 //! ```
 //!
 //! Two clusters sharing a store would delete each other's backups, or mistake them for their own. A cluster that C
@@ -13,15 +15,21 @@
 //! A recovered cluster is another cluster. It may be a test copy, with the original still running.
 
 use std::fmt::Write;
+use std::time::Duration;
 
 use dq_client::Member;
 use dq_raft::log::identity::{CLUSTER_FILE, ClusterId};
 
+use super::Retention;
 use crate::Result;
 use crate::store::{Response, SMALL, Store};
 
 /// Starts the line of the claim. Earlier releases take it for a member that they do not know.
 const CLAIM: &str = "claim ";
+
+/// Start the lines of the retention.
+const EVERY: &str = "every_ms=";
+const KEEP: &str = "keep=";
 
 /// A cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -30,6 +38,7 @@ pub(crate) struct Owner {
     /// Id and address of each member.
     members: Vec<String>,
     pub(super) claim: Claim,
+    pub(super) retention: Retention,
 }
 
 /// One taking of a store that had no marker file.
@@ -49,10 +58,11 @@ impl Owner {
             cluster,
             members,
             claim: Claim::default(),
+            retention: Retention::default(),
         }
     }
 
-    pub(super) fn read(store: &dyn Store) -> Response<Option<Owner>> {
+    pub(crate) fn read(store: &dyn Store) -> Response<Option<Owner>> {
         Ok(store
             .get(CLUSTER_FILE, SMALL)?
             .and_then(|content| Owner::decode(&content)))
@@ -76,6 +86,21 @@ impl Owner {
         Ok(())
     }
 
+    /// Identifies the time during which this cluster owns the store. The same cluster gets another one if it takes it over again.
+    pub(crate) fn tenure(&self) -> Option<String> {
+        let claim = Some(self.claim.id.clone()).filter(|id| !id.is_empty());
+        claim.or(self.cluster.map(|it| it.to_string()))
+    }
+
+    /// Describes the cluster for a message. Two clusters can have the same addresses.
+    pub(super) fn name(&self) -> String {
+        let addresses = Vec::from_iter(self.addresses()).join(", ");
+        match self.cluster {
+            Some(cluster) => format!("cluster {cluster} at {addresses}"),
+            None => format!("the cluster at {addresses}"),
+        }
+    }
+
     pub(super) fn addresses(&self) -> impl Iterator<Item = &str> {
         (self.members.iter()).filter_map(|line| Some(line.split_once(' ')?.1))
     }
@@ -92,6 +117,10 @@ impl Owner {
             if let Some(claim) = line.strip_prefix(CLAIM) {
                 let mut words = claim.split_whitespace().map(str::to_owned);
                 (owner.claim.id, owner.claim.inherited) = (words.next()?, words.next());
+            } else if let Some(ms) = line.strip_prefix(EVERY) {
+                owner.retention.every = ms.parse().ok().map(Duration::from_millis);
+            } else if let Some(count) = line.strip_prefix(KEEP) {
+                owner.retention.keep = count.parse().ok();
             } else {
                 // The line `refused` of dq 0.4.0 matches no member, and the next update drops it.
                 owner.members.push(line.to_owned());
@@ -113,6 +142,12 @@ impl Owner {
             (id, None) => writeln!(text, "{CLAIM}{id}"),
             (id, Some(name)) => writeln!(text, "{CLAIM}{id} {name}"),
         };
+        if let Some(every) = self.retention.every {
+            let _ = writeln!(text, "{EVERY}{}", every.as_millis());
+        }
+        if let Some(keep) = self.retention.keep {
+            let _ = writeln!(text, "{KEEP}{keep}");
+        }
         text
     }
 
@@ -147,6 +182,9 @@ mod tests {
                     id: "1f".to_owned(),
                     inherited: cluster.map(|_| "run".to_owned()),
                 },
+                retention: cluster.map_or_else(Retention::default, |_| {
+                    Retention::of(Duration::from_secs(2), 9)
+                }),
             };
             assert_eq!(
                 Owner::decode(owner.encode().as_bytes()),

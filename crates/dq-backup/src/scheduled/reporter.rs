@@ -107,6 +107,11 @@ impl Reporter {
         lock(&self.state).stored
     }
 
+    /// Returns whether the store has responded to the last request for its id.
+    pub(super) fn has_store(&self) -> bool {
+        lock(&self.state).progress.store.is_some()
+    }
+
     pub(super) fn is_restorable(&self) -> bool {
         let state = lock(&self.state);
         state.stored.map(|it| it.run) == state.restorable

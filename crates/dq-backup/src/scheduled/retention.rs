@@ -7,6 +7,47 @@ use jiff::SignedDuration;
 use crate::continuous::Position;
 use crate::store::{Entry, State};
 
+/// The options that decide how long backups are kept, as far as somebody has given them.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Retention {
+    /// The time between two full backups.
+    pub every: Option<Duration>,
+    /// The number of good full backups to keep.
+    pub keep: Option<u32>,
+}
+
+impl Retention {
+    pub(super) fn of(every: Duration, keep: u32) -> Retention {
+        let (every, keep) = (Some(every), Some(keep));
+        Retention { every, keep }
+    }
+
+    /// Returns the time between two full backups, or its default.
+    pub fn every(self) -> Duration {
+        self.every.unwrap_or(Duration::from_secs(24 * 60 * 60))
+    }
+
+    /// Returns the number of backups to keep, or its default.
+    pub fn keep(self) -> u32 {
+        self.keep.unwrap_or(7)
+    }
+
+    /// Takes the options that were not given from an earlier writer's.
+    pub(super) fn or(self, earlier: Retention) -> Retention {
+        Retention {
+            every: self.every.or(earlier.every),
+            keep: self.keep.or(earlier.keep),
+        }
+    }
+
+    /// Returns how many backups a writer with this interval has to keep, so that neither the number nor the period is cut short.
+    pub(super) fn count(self, every: Duration) -> u32 {
+        let period = self.every().as_millis().saturating_mul(self.keep().into());
+        let count = period.div_ceil(every.as_millis());
+        self.keep().max(count.try_into().unwrap_or(u32::MAX))
+    }
+}
+
 /// Returns the entries to delete now that `made` is complete: good ones beyond the number to keep, and unfinished ones
 /// that are older than a complete one. Corrupt ones are the only recent backups of the other databases, so as many are
 /// kept, until there is a newer good one.

@@ -14,6 +14,7 @@ use crate::continuous::runs::Runs;
 use crate::continuous::ticker::Ticker;
 use crate::store::{Entry, State, Unavailable};
 use crate::stored::Stored;
+use crate::strangers;
 
 /// How often a writer checks that the store still has the last full backup, and the ticks since then.
 const REVIEW_INTERVAL: Duration = Duration::from_secs(5 * 60);
@@ -316,6 +317,12 @@ impl Scheduler {
         entries.retain(|it| {
             it.state != State::Unfinished && (it.time <= limit || self.ticker.is_some())
         });
+        // This reads all manifests, so only if there is a reason.
+        let last = entries.last().and_then(|it| self.backup(it).origin().ok());
+        if last.is_some_and(|it| it.owner.is_some() && it.owner != context.ownership.tenure()) {
+            let strangers = strangers::find(&context.store, &entries)?;
+            entries.retain(|entry| !strangers.contains(entry));
+        }
         let has_its_files = |entry: &Entry| {
             // A backup that cannot be read must not stop the next ones, or hide their age.
             self.backup(entry).has_its_files().unwrap_or_else(|error| {

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use dq_client::Pool;
+use dq_server::internals::{BackupLocation, TermStart};
 use dq_server::metrics::BackupMetrics;
 use dq_server::{Meter, Node, Reader};
 use dq_vfs::Version;
@@ -66,22 +67,23 @@ pub(crate) trait Source: Send + Sync {
         None
     }
 
-    /// Records that the log is behind the store with this claim. That is kept beside the leases, which no restore replaces.
-    fn record_refusal(&self, claim: &str) -> Result<()> {
-        let leases = self.leases()?;
-        leases.execute(
-            "CREATE TABLE IF NOT EXISTS backup_refusals (claim TEXT PRIMARY KEY)",
-            (),
-        )?;
-        leases.execute("INSERT OR IGNORE INTO backup_refusals VALUES (?)", (claim,))?;
-        Ok(())
+    /// Returns the beginning of the term, if this writer is a node that leads.
+    fn term_start(&self) -> Option<TermStart> {
+        None
     }
 
-    fn was_refused(&self, claim: &str) -> Result<bool> {
+    /// Returns a text for each row of a table that writers keep beside the leases, which no restore replaces.
+    fn records(&self, table: &str, column: &str) -> Result<Vec<String>> {
         let leases = self.leases()?;
-        let table = "SELECT count(*) FROM sqlite_schema WHERE name = 'backup_refusals'";
-        let row = "SELECT count(*) FROM backup_refusals WHERE claim = ?";
-        Ok(leases.query_one::<i64>(table, ())? > 0 && leases.query_one::<i64>(row, (claim,))? > 0)
+        let exists = "SELECT count(*) FROM sqlite_schema WHERE name = ?";
+        if leases.query_one::<i64>(exists, (table,))? == 0 {
+            return Ok(Vec::new());
+        }
+        Ok(
+            leases.query(&format!("SELECT {column} FROM {table}"), (), |row| {
+                row.get(0)
+            })?,
+        )
     }
 
     /// Connects to the database of the leases.
@@ -93,17 +95,17 @@ pub(crate) trait Source: Send + Sync {
 
 /// The node in this process, which writes backups while it leads.
 pub(crate) struct Local {
-    id: u64,
+    pub(super) id: u64,
     directory: PathBuf,
-    settings: BackupSettings,
+    pub(super) settings: BackupSettings,
     is_store_local: bool,
-    poll: Poll,
-    meter: Meter,
+    pub(super) poll: Poll,
+    pub(super) meter: Meter,
     /// Its reads are confirmed by a quorum.
     reader: Reader,
     leases: Pool,
     /// Only used for cluster requests, so its database is never opened.
-    pool: Pool,
+    pub(super) pool: Pool,
     /// The last report, or `None` once the writer is detached.
     reported: Mutex<Option<BackupMetrics>>,
 }
@@ -129,6 +131,13 @@ impl Local {
         })
     }
 
+    /// Tells the node whose location it has, unless the writer is detached.
+    pub(crate) fn report_location(&self, location: BackupLocation) {
+        if lock(&self.reported).is_some() {
+            self.meter.set_backup_location(location);
+        }
+    }
+
     /// Ends the writer's turn and its reports for good, since its threads may outlive it. A node that goes on must not
     /// appear to be backed up.
     pub(crate) fn detach(&self) {
@@ -138,6 +147,7 @@ impl Local {
         metrics.failures += 1;
         self.meter.set_backup_settings(BackupSettings::default());
         self.meter.set_backup_store(None);
+        self.meter.set_backup_location(BackupLocation::NotForeign);
         self.meter.set_backups(metrics);
         self.meter.set_backup_failure(Some(WHY.to_owned()));
         if self.meter.status().is_some() {
@@ -178,6 +188,10 @@ impl Source for Local {
 
     fn others(&self) -> Result<Others> {
         self.poll.ask(&self.pool, self.id)
+    }
+
+    fn term_start(&self) -> Option<TermStart> {
+        self.meter.term_start()
     }
 
     fn directory(&self) -> Option<&Path> {

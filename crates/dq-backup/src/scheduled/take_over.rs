@@ -55,6 +55,12 @@ impl TakeOver {
         Ok(take_over)
     }
 
+    /// Returns whether `cluster` owns a store already.
+    pub fn is_done(store: &dyn Store, cluster: &Cluster<'_>) -> Result<bool> {
+        let own = describe(cluster)?;
+        Ok(Owner::read(store)?.is_some_and(|owner| owner.check(&own).is_ok()))
+    }
+
     /// Makes `cluster` the owner.
     ///
     /// # Errors
@@ -65,8 +71,9 @@ impl TakeOver {
         // The new cluster's log is shorter than the one that the stored states came from.
         own.claim = Claim {
             id: format!("{:016x}", random()),
-            inherited: latest(&*self.store)?.map(|(name, _)| name),
+            inherited: latest(&*self.store)?.map(|it| it.name),
         };
+        own.retention = Owner::read(&*self.store)?.map_or_else(Default::default, |it| it.retention);
         Ok(own.write(&*self.store)?)
     }
 

@@ -117,12 +117,13 @@ impl World {
             settings: Settings {
                 every,
                 keep: 1,
+                given: Retention::of(every, 1),
                 changes_every: Some(TICK_INTERVAL_MIN),
                 compress: false,
                 recipients: Vec::new(),
             },
             reporter: Reporter::new(link.clone()),
-            ownership: Ownership::new(link.clone(), link.clone()),
+            ownership: Ownership::new(link.clone(), link.clone(), Retention::of(every, 1)),
             scratch: scratch.path().to_owned(),
             stop: crossbeam_channel::never(),
         }));
@@ -317,8 +318,8 @@ impl Source for Link {
         Ok(lock(&self.world.others).clone())
     }
 
-    fn was_refused(&self, _: &str) -> Result<bool> {
-        Ok(false)
+    fn records(&self, _: &str, _: &str) -> Result<Vec<String>> {
+        Ok(Vec::new())
     }
 
     fn leases(&self) -> Result<dq_client::Pool> {

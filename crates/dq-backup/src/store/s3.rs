@@ -10,8 +10,8 @@ use std::fs::File;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
-use std::sync::Once;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::{Once, OnceLock};
 use std::time::{Duration, Instant};
 use std::{fmt, thread};
 
@@ -20,7 +20,7 @@ use object_store::aws::AmazonS3;
 use object_store::client::HttpErrorKind;
 use object_store::list::{PaginatedListOptions, PaginatedListStore};
 use object_store::path::{Error as KeyError, Path as Key};
-use object_store::{GetOptions, ObjectStore, ObjectStoreExt};
+use object_store::{GetOptions, ObjectMeta, ObjectStore, ObjectStoreExt};
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::{oneshot, watch};
 
@@ -52,6 +52,9 @@ const PART_MIN: u64 = 8 << 20;
 /// Maximum number of keys in one page of a listing.
 const PAGE_KEYS: usize = 1000;
 
+/// This many keys are not in order by chance.
+const SORTED_KEYS_MIN: usize = 20;
+
 /// How long a stopping node waits for the store to abort an upload.
 const ABORT_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -67,6 +70,8 @@ pub(super) struct Bucket {
     has_responded: AtomicBool,
     /// An outage is logged only once.
     is_failing: AtomicBool,
+    /// Whether the store lists keys in their order, once a listing has shown that.
+    sorts_keys: OnceLock<bool>,
     /// Whether uploads are cancelled. A multipart upload holds a receiver until it is completed or aborted.
     cancelled: watch::Sender<bool>,
 }
@@ -96,6 +101,7 @@ impl Bucket {
             _stop,
             has_responded: false.into(),
             is_failing: false.into(),
+            sorts_keys: OnceLock::new(),
             cancelled: watch::Sender::new(false),
         })
     }
@@ -155,6 +161,18 @@ impl Bucket {
         })
     }
 
+    /// Learns from a page of a listing whether the store sorts its keys.
+    fn judge_order(&self, page: &[ObjectMeta]) {
+        let is_sorted = page.is_sorted_by_key(|it| &it.location);
+        let is_clear = !is_sorted || page.len() >= SORTED_KEYS_MIN;
+        if is_clear && self.sorts_keys.set(is_sorted).is_ok() && !is_sorted {
+            log::warn!(
+                "{self} does not sort its keys, so a restore or a new leader has to list all changes, which can take \
+                 minutes: use a store that does, or store the changes less often"
+            );
+        }
+    }
+
     fn key(&self, path: &str) -> Response<Key> {
         Key::parse(join(self.prefix.as_ref(), path))
             .map_err(|error| Unavailable(format!("{self}: {error}")))
@@ -207,12 +225,16 @@ impl Store for Bucket {
     ///
     /// dq writes no such key, but the library rejects a whole page for one. The page size is therefore reduced until
     /// the key is alone on its page, and the listing resumes after it.
-    fn list(&self, directory: &str, names: Option<Range<&str>>) -> Response<Vec<Item>> {
-        let directory = self.key(directory)?;
+    fn list(&self, path: &str, names: Option<Range<&str>>) -> Response<Vec<Item>> {
+        let directory = self.key(path)?;
         let prefix = (!directory.as_ref().is_empty()).then(|| format!("{directory}/"));
+        // In any other order, starting after a key or ending at one would miss others.
+        let sorts_keys = || self.sorts_keys.get() == Some(&true);
+        let start = names.as_ref().map(|it| join(directory.as_ref(), it.start));
+        let is_bounded = sorts_keys();
         let mut options = PaginatedListOptions {
             delimiter: Some("/".into()),
-            offset: names.as_ref().map(|it| join(directory.as_ref(), it.start)),
+            offset: start.clone().filter(|_| is_bounded),
             ..PaginatedListOptions::default()
         };
         let (mut items, mut skipped) = (Vec::new(), None);
@@ -236,6 +258,10 @@ impl Store for Bucket {
                     continue;
                 }
             };
+            self.judge_order(&page.result.objects);
+            if start.is_some() && !is_bounded && sorts_keys() && page.page_token.is_some() {
+                return self.list(path, names);
+            }
             options.offset = None;
             options.page_token = page.page_token.filter(|token| !token.is_empty());
             let directories = page.result.common_prefixes.iter().map(|key| (key, None));
@@ -248,8 +274,8 @@ impl Store for Bucket {
             for (key, size) in directories.chain(objects).filter(|it| *it.0 != directory) {
                 let name = key.filename().unwrap_or_default().to_owned();
                 match &names {
-                    Some(names) if *name >= *names.end => options.page_token = None,
-                    Some(names) if *name < *names.start => {}
+                    Some(names) if is_bounded && *name >= *names.end => options.page_token = None,
+                    Some(names) if !names.contains(&&*name) => {}
                     _ => items.push(Item { name, size }),
                 }
             }

@@ -12,7 +12,9 @@ use std::{process, thread};
 
 use clap::{Args, value_parser};
 use crossbeam_channel::{Receiver, bounded};
-use dq_backup::internals::{INCOMPLETE, POLL_INTERVAL, Recipient, RemoteSource, Settings, store};
+use dq_backup::internals::{
+    INCOMPLETE, POLL_INTERVAL, Recipient, RemoteSource, Retention, Settings, store,
+};
 use dq_server::internals::{MetricsEndpoint, backup_metrics_text, page_memory};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::sys::signal::{SigSet, Signal};
@@ -32,12 +34,13 @@ pub(super) struct Follow {
     /// and a backup there is continued. SIGTERM and SIGINT store the last changes, and stop it.
     #[arg(long, conflicts_with_all = ["dir", "database"])]
     pub(super) follow: bool,
-    /// Time between two full backups.
-    #[arg(long, value_name = "DURATION", default_value = "1d", requires = "follow", value_parser = interval)]
-    every: Duration,
-    /// Number of good full backups to keep, with the changes since the oldest.
-    #[arg(long, value_name = "NUMBER", default_value_t = 7, requires = "follow", value_parser = value_parser!(u32).range(1..))]
-    keep: u32,
+    /// Time between two full backups. Default: 1d.
+    #[arg(long, value_name = "DURATION", requires = "follow", value_parser = interval)]
+    every: Option<Duration>,
+    /// Number of good full backups to keep, with the changes since the oldest. Default: 7, or more if an earlier writer
+    /// of the location was told to keep more.
+    #[arg(long, value_name = "NUMBER", requires = "follow", value_parser = value_parser!(u32).range(1..))]
+    keep: Option<u32>,
     /// How often to back up what has changed.
     #[arg(long, value_name = "DURATION", default_value = "1s", requires = "follow", value_parser = tick_interval)]
     changes_every: Duration,
@@ -82,9 +85,12 @@ impl Follow {
                 .map_err(|error| format!("--metrics {address}: {error}"))
         };
         let _endpoint = self.metrics.map(serve).transpose()?;
+        let (every, keep) = (self.every, self.keep);
+        let given = Retention { every, keep };
         let settings = Settings {
-            every: self.every,
-            keep: self.keep,
+            every: given.every(),
+            keep: given.keep(),
+            given,
             changes_every: Some(self.changes_every),
             compress: self.compress,
             recipients: self.encrypt_to.clone(),

@@ -42,6 +42,8 @@ pub(super) struct Node {
     pub(super) right: Option<u32>,
     /// Whether every cell could be parsed.
     pub(super) is_whole: bool,
+    /// Where its last cell or free block ends.
+    pub(super) end: usize,
 }
 
 /// A cell. What its kind of page does not have is zero or empty.
@@ -64,15 +66,28 @@ impl Node {
             .into_iter()
             .find(|keys| keys.page_type(is_leaf) == header[0])?;
         let count = usize::from(u16::from_be_bytes([header[3], header[4]]));
-        let offsets = header[if is_leaf { 8 } else { 12 }..].chunks_exact(2);
+        let offsets = header[if is_leaf { 8 } else { 12 }..]
+            .as_chunks::<2>()
+            .0
+            .iter();
+        let u16_at =
+            |bytes: &[u8], at: usize| usize::from(u16::from_be_bytes([bytes[at], bytes[at + 1]]));
+        let (mut end, mut free) = (0, u16_at(header, 1));
+        while free >= end.max(1) && free + 4 <= page.len() {
+            (end, free) = (free + u16_at(page, free + 2).max(4), u16_at(page, free));
+        }
         let cells = Vec::from_iter(offsets.take(count).filter_map(|offset| {
-            let offset = usize::from(u16::from_be_bytes([offset[0], offset[1]]));
-            Cell::parse(page.get(offset..)?, keys, is_leaf, page.len())
+            let offset = u16_at(offset, 0);
+            let mut rest = page.get(offset..)?;
+            let cell = Cell::parse(&mut rest, keys, is_leaf, page.len())?;
+            end = end.max(page.len() - rest.len()).max(offset + 4);
+            Some(cell)
         }));
         Some(Node {
             keys,
             right: (!is_leaf).then(|| u32_at(header, 8)),
             is_whole: cells.len() == count,
+            end,
             cells,
         })
     }
@@ -84,21 +99,22 @@ impl Node {
 }
 
 impl Cell {
-    fn parse(mut bytes: &[u8], keys: Keys, is_leaf: bool, usable: usize) -> Option<Cell> {
+    /// Parses the cell at the beginning of `bytes`, and removes it from them.
+    fn parse(bytes: &mut &[u8], keys: Keys, is_leaf: bool, usable: usize) -> Option<Cell> {
         let mut cell = Cell::default();
         if !is_leaf {
             cell.child = u32_at(bytes.split_off(..4)?, 0);
         }
         if is_leaf || keys == Keys::Records {
-            cell.size = i32::try_from(varint(&mut bytes)?).ok()? as usize;
+            cell.size = i32::try_from(varint(bytes)?).ok()? as usize;
         }
         if keys == Keys::Rowids {
-            cell.rowid = varint(&mut bytes)?.cast_signed();
+            cell.rowid = varint(bytes)?.cast_signed();
         }
         let local = keys.local_size(cell.size, usable);
         cell.local = bytes.split_off(..local)?.to_vec();
         if local < cell.size {
-            cell.overflow = u32_at(bytes.get(..4)?, 0);
+            cell.overflow = u32_at(bytes.split_off(..4)?, 0);
         }
         Some(cell)
     }

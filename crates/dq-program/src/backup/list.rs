@@ -42,8 +42,15 @@ impl ListBackups {
             writeln!(out, "{name:<31}  {state:<10}  {databases:>9}  {bytes:>13}")
         };
         row("NAME", "STATE", "DATABASES", "BYTES")?;
-        let mut failed = Vec::new();
+        let (history, mut failed) = (History::read(&store, &entries), Vec::new());
         for &entry in &entries {
+            if history
+                .as_ref()
+                .is_ok_and(|it| it.strangers.contains(&entry))
+            {
+                row(&entry.name(), "foreign", "-", "-")?;
+                continue;
+            }
             let (name, backup) = match Stored::unmarked(&store, &entry)? {
                 Some(unmarked) => unmarked,
                 None if entry.state == State::Unfinished => {
@@ -72,7 +79,7 @@ impl ListBackups {
         if self.verify {
             return verify_periods(&store, entries, &failed);
         }
-        match History::read(&store, &entries).and_then(|history| history.periods()) {
+        match history.and_then(|history| history.periods()) {
             Ok(periods) => print_periods(&periods)?,
             Err(error) => log::warn!("cannot tell which times are restorable: {error}"),
         }

@@ -5,6 +5,7 @@ mod follow;
 mod format;
 pub(crate) mod list;
 pub(crate) mod options;
+mod rebuild;
 pub(crate) mod restore;
 mod salvage;
 mod scrub;

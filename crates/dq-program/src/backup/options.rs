@@ -13,21 +13,21 @@ use crate::Result;
 
 #[derive(Debug, Args)]
 pub(crate) struct Schedule {
-    /// Back up all databases regularly, to this directory or to s3://BUCKET/PREFIX. The leader takes the backups, so
-    /// every node needs the same option and access to the same directory. `dq-server restore` loads one.
+    /// Back up all databases continuously, to this directory or to s3://BUCKET/PREFIX. The leader takes the backups, so
+    /// give every node the same option and access to the same directory. `dq-server restore` loads one.
     #[arg(long, value_name = "DIR|URL", value_parser = Unshown(location), hide_env_values = true)]
     backup_to: Option<String>,
-    /// Time between two backups, such as 30m, 6h or 1d.
-    #[arg(long, value_name = "DURATION", default_value = "1d", requires = "backup_to", value_parser = interval)]
-    backup_every: Duration,
-    /// Number of good backups to keep. Older ones are deleted after a new one is complete.
-    #[arg(long, value_name = "NUMBER", default_value_t = 7, requires = "backup_to",
-          value_parser = clap::value_parser!(u32).range(1..))]
-    backup_keep: u32,
-    /// Also back up changes at this interval, such as 1s. `dq-server restore --at` can then go back to any time since
-    /// the oldest backup that is kept.
-    #[arg(long, value_name = "DURATION", requires = "backup_to", value_parser = tick_interval)]
-    backup_changes_every: Option<Duration>,
+    /// Time between two full backups, such as 30m or 6h. Default: 1d.
+    #[arg(long, value_name = "DURATION", requires = "backup_to", value_parser = interval)]
+    backup_every: Option<Duration>,
+    /// Number of good full backups to keep, with the changes since the oldest. Default: 7, or more if an earlier writer
+    /// of the location was told to keep more.
+    #[arg(long, value_name = "NUMBER", requires = "backup_to", value_parser = clap::value_parser!(u32).range(1..))]
+    backup_keep: Option<u32>,
+    /// How often to back up what has changed. With `off`, only full backups are made, and `dq-server restore --at`
+    /// cannot go back to the times between them.
+    #[arg(long, value_name = "DURATION|off", default_value = "1s", requires = "backup_to", value_parser = changes)]
+    backup_changes_every: Changes,
     /// Compress full backups with zstd.
     #[arg(long, requires = "backup_to")]
     backup_compress: bool,
@@ -36,6 +36,10 @@ pub(crate) struct Schedule {
           hide_env_values = true)]
     backup_encrypt_to: Vec<Recipient>,
 }
+
+/// The time between two backups of the changes, unless they are turned off.
+#[derive(Debug, Clone, Copy)]
+struct Changes(Option<Duration>);
 
 /// A parser whose errors leave out the value, which may be a private key or a URL with credentials.
 #[derive(Clone)]
@@ -65,6 +69,11 @@ fn location(text: &str) -> Result<String, String> {
     store::parse(text).map(|_| text.to_owned())
 }
 
+fn changes(text: &str) -> Result<Changes, &'static str> {
+    let interval = (text != "off").then(|| tick_interval(text));
+    interval.transpose().map(Changes)
+}
+
 pub(super) fn tick_interval(text: &str) -> Result<Duration, &'static str> {
     let parsed = humantime::parse_duration(text);
     check_tick_interval(
@@ -87,11 +96,13 @@ impl Schedule {
             return Ok(None);
         };
         let mut builder = Backup::builder(location)
-            .every(self.backup_every)
-            .keep(self.backup_keep)
+            .changes_every(self.backup_changes_every.0)
             .compress(self.backup_compress);
-        if let Some(interval) = self.backup_changes_every {
-            builder = builder.changes_every(interval);
+        if let Some(interval) = self.backup_every {
+            builder = builder.every(interval);
+        }
+        if let Some(count) = self.backup_keep {
+            builder = builder.keep(count);
         }
         for key in &self.backup_encrypt_to {
             builder = builder.encrypt_to(key.to_string());

@@ -8,11 +8,12 @@ use std::time::Duration;
 use clap::{ArgGroup, Args};
 use dq_backup::internals::store::{self, Entry};
 use dq_backup::internals::{
-    BackupDir, Fetched, Files, History, Identities, Stored, TakeOver, Time, file_name, file_names,
-    is_user_data, quoted, replay,
+    BackupDir, Download, Fetched, Files, History, Identities, Stored, TakeOver, Time, file_name,
+    file_names, is_user_data, quoted, replay,
 };
 use dq_client::{Cluster, Connection};
 
+use super::rebuild::Rebuild;
 use super::{check_new_path, list, printable};
 use crate::connect::{Lxd, Target};
 use crate::files::is_unfinished;
@@ -40,7 +41,7 @@ pub(crate) struct Restore {
     /// Write SQLite files into this new directory, instead of loading them into a cluster.
     #[arg(long, value_name = "DIR", conflicts_with_all = ["server", "replace", "in_parts"])]
     to: Option<PathBuf>,
-    /// Replace the contents of the databases. Without this option, they must have no tables.
+    /// Replace the contents of the databases. Without this option, each must have no tables, or equal the backup already.
     #[arg(long)]
     replace: bool,
     /// Use several transactions per database, so that it can exceed 256 MiB even if a member runs C dqlite. Clients see
@@ -68,7 +69,7 @@ pub(crate) struct Choice {
     #[arg(long)]
     latest: bool,
     /// Restore the data as it was at this time, such as 2026-12-29T14:03:07Z or '10m ago'. PATH is then the value of
-    /// --backup-to, and the nodes must have run with --backup-changes-every.
+    /// --backup-to.
     #[arg(long, value_name = "TIME", conflicts_with = "latest", value_parser = Time::parse)]
     at: Option<Time>,
     /// File with the private key of an encrypted backup, as `age-keygen` writes it; can be repeated.
@@ -108,11 +109,26 @@ impl Restore {
         }
         let text = self.path.to_string_lossy();
         let (location, _) = self.choice.location(&text);
-        let take_over = self
-            .take_over
+        let mut rebuild = self.rebuild(location);
+        let earlier = rebuild
+            .as_ref()
+            .and_then(Rebuild::earlier)
+            .filter(|_| !self.replace);
+        let is_owner = self.take_over && earlier.is_some() && self.owns(location)?;
+        if let Some(earlier) = earlier.filter(|it| it.is_complete && is_owner == self.take_over) {
+            let time = earlier.time;
+            return Ok(writeln!(
+                io::stdout(),
+                "nothing was changed, since this restore has already taken the cluster to {time}: --replace repeats it"
+            )?);
+        }
+        let take_over = (self.take_over && !is_owner)
             .then(|| self.check_take_over(location))
             .transpose()?;
-        let mut fetched = self.choice.fetch(&self.path, &self.database)?;
+        // A location that stays with its owner has moved on since the first attempt.
+        let begun = earlier.filter(|it| !it.is_complete && !self.take_over);
+        let mut fetched =
+            (self.choice).fetch_as_of(&self.path, &self.database, begun.map(|it| it.time))?;
         if let (Some(new_name), [(name, _)]) = (&self.new_name, &mut fetched.files[..]) {
             *name = new_name.clone().into_bytes();
         }
@@ -131,10 +147,17 @@ impl Restore {
             replace: self.replace,
             in_parts: self.in_parts,
             trust_indexes: self.trust_indexes,
+            is_restore: true,
         };
         match &self.to {
             Some(directory) => write_directory(&fetched, &checked, directory)?,
-            None => restore(&self.target, checked, options)?,
+            None => {
+                let missing = to_load(&self.target, checked, options)?;
+                if let Some((rebuild, time)) = rebuild.as_mut().zip(fetched.time) {
+                    rebuild.begin(time, &fetched.files)?;
+                }
+                load_all(&self.target, &missing, options)?;
+            }
         }
         if let Some(time) = fetched.time {
             writeln!(io::stdout(), "restored to {time}")?;
@@ -148,7 +171,25 @@ impl Restore {
             })?;
             writeln!(io::stdout(), "{location} now belongs to this cluster")?;
         }
-        Ok(())
+        rebuild.map_or(Ok(()), Rebuild::finish)
+    }
+
+    /// Reads what an earlier restore has recorded, if this one goes into a cluster that can say so.
+    fn rebuild(&self, location: &str) -> Option<Rebuild> {
+        let state = match self.choice.at {
+            Some(time) => Some(time.to_string()),
+            None => self.choice.latest.then(|| "latest".to_owned()),
+        };
+        let (location, take_over) = (location.trim_end_matches('/'), self.take_over);
+        let request = state.filter(|_| self.database.is_empty());
+        let request = request.map(|state| format!("{location} {state} take-over={take_over}"));
+        // Any lasting problem with the cluster also fails the load, which explains it.
+        (self.to.is_none()).then(|| Rebuild::read(&self.target, request).ok())?
+    }
+
+    fn owns(&self, location: &str) -> Result<bool> {
+        let store = store::parse(location)?.for_reading()?;
+        TakeOver::is_done(&*store, &self.patient_cluster()?)
     }
 
     fn check_take_over(&self, location: &str) -> Result<TakeOver> {
@@ -186,6 +227,11 @@ impl Restore {
 impl Choice {
     /// Returns the selected databases, or all if none is selected, from a store, one backup or one file.
     pub(crate) fn fetch(&self, path: &Path, selected: &[String]) -> Result<Fetched> {
+        self.fetch_as_of(path, selected, None)
+    }
+
+    /// Like [`Choice::fetch`], but takes the state that was the latest at this time.
+    fn fetch_as_of(&self, path: &Path, selected: &[String], time: Option<Time>) -> Result<Fetched> {
         store::refuse_secrets(&path.to_string_lossy())?;
         // The path may be a symbolic link or `.`.
         let real = path.canonicalize();
@@ -197,7 +243,7 @@ impl Choice {
         }
         let (text, keys) = (path.to_string_lossy(), Identities::read(&self.identity)?);
         if self.latest || self.at.is_some() {
-            return self.fetch_scheduled(&text, selected, &keys);
+            return self.fetch_scheduled(&text, selected, &keys, time);
         }
         if text.starts_with("s3://") {
             return Stored::at_url(&text)?.fetch(selected, &keys);
@@ -224,16 +270,28 @@ impl Choice {
         text: &str,
         selected: &[String],
         keys: &Identities,
+        as_of: Option<Time>,
     ) -> Result<Fetched> {
         let (location, first) = self.location(text);
         let store = store::parse(location)?.for_reading()?;
         let mut entries = list::entries(&*store)?;
         entries.retain(|entry| first.is_none_or(|first| entry.time >= first.time));
         let history = History::read(&store, &entries)?;
+        for stranger in entries.extract_if(.., |it| history.strangers.contains(it)) {
+            log::warn!(
+                "skipping {}, which another cluster has made",
+                stranger.name()
+            );
+        }
         let end = match self.at {
             Some(time) => Some(history.at(time)?),
-            None => history.latest()?,
+            None => (history.latest()?)
+                .map(|latest| as_of.map_or(Ok(latest), |time| history.at(time)))
+                .transpose()?,
         };
+        if !self.identity.is_empty() {
+            history.check_is_encrypted(end)?;
+        }
         if let Some(end) = end {
             writeln!(
                 io::stderr(),
@@ -276,10 +334,11 @@ impl Import {
         temporary::delete_on_signal()?;
         check_is_file(&self.file)?;
         let files = vec![(self.database.clone().into_bytes(), self.file.clone())];
-        restore(
+        let (checked, options) = (check(&files, Source::of_file_or_dump)?, Options::default());
+        load_all(
             &self.target,
-            check(&files, Source::of_file_or_dump)?,
-            Options::default(),
+            &to_load(&self.target, checked, options)?,
+            options,
         )
     }
 }
@@ -339,7 +398,7 @@ fn write_directory(fetched: &Fetched, checked: &[Checked<'_>], path: &Path) -> R
     Ok(io::stdout().write_all(lines.as_bytes())?)
 }
 
-fn connect(target: &Target, database: &[u8]) -> Result<Connection> {
+pub(super) fn connect(target: &Target, database: &[u8]) -> Result<Connection> {
     let config = target
         .leader_config()?
         .request_timeout(Some(COMMIT_TIMEOUT));
@@ -347,7 +406,6 @@ fn connect(target: &Target, database: &[u8]) -> Result<Connection> {
 }
 
 /// Returns whether a database has tables or other objects.
-#[cfg(target_os = "linux")]
 pub(crate) fn has_schema(target: &Target, database: impl AsRef<[u8]>) -> Result<bool> {
     Ok(load::has_schema(&mut *connect(target, database.as_ref())?)?)
 }
@@ -367,6 +425,9 @@ pub(crate) fn load(
     let mut repeats = if options.in_parts { 0 } else { REPEATS_MAX };
     loop {
         let mut session = connect(target, database)?;
+        if options.is_restore {
+            session.execute_batch(dq_wire::restore::MARKER)?;
+        }
         let bar = progress::rows(&String::from_utf8_lossy(database));
         let loaded = source.load(&mut session, options, &bar);
         bar.finish_and_clear();
@@ -397,24 +458,48 @@ fn check_is_file(path: &Path) -> Result<()> {
     }
 }
 
-/// Loads files into databases, after checking that every database may be overwritten. A failure in one database does not
-/// stop the others.
-fn restore(target: &Target, mut files: Vec<Checked<'_>>, options: Options) -> Result<()> {
+/// Returns the files that have yet to be loaded, after checking that each of their databases may be overwritten.
+fn to_load<'f>(
+    target: &Target,
+    mut files: Vec<Checked<'f>>,
+    options: Options,
+) -> Result<Vec<Checked<'f>>> {
     for file in files.extract_if(.., |file| !is_user_data(file.name)) {
         log::warn!("skipping {}: leases are never restored", quoted(file.name));
     }
-    for Checked { name, path, source } in &files {
+    let (mut missing, mut lines) = (Vec::new(), String::new());
+    for file in files {
+        let Checked { name, path, source } = &file;
         let text = String::from_utf8_lossy(name);
         let has_data = load::has_schema(&mut *connect(target, name)?);
         // A corrupt database has no readable schema, but can be replaced.
         let allowed = source.check_options(options, !matches!(has_data, Ok(false)));
         allowed.map_err(|error| format!("{}: {error} (database {text:?})", path.display()))?;
-        if !options.replace && has_data? {
+        if options.replace || !has_data? {
+            missing.push(file);
+        } else if options.is_restore && is_loaded(target, name, source)? {
+            lines += &format!("{text}: equals the backup already\n");
+        } else {
             bail!("database {text:?} is not empty: `restore --replace` replaces its content");
         }
     }
+    io::stdout().write_all(lines.as_bytes())?;
+    Ok(missing)
+}
+
+/// Returns whether an earlier attempt has loaded this file, and nothing has changed it since.
+fn is_loaded(target: &Target, database: &[u8], source: &Source) -> Result<bool> {
+    let _spinner = progress::spinner(&format!("comparing {}", quoted(database)));
+    let cluster = Cluster::new(target.leader_config()?, target.store());
+    // The leader refuses to send a very large database.
+    let download = Download::start(&cluster, database).ok().flatten();
+    download.map_or(Ok(false), |it| source.is_loaded_as(it))
+}
+
+/// Loads files into databases. A failure in one does not stop the others.
+fn load_all(target: &Target, files: &[Checked<'_>], options: Options) -> Result<()> {
     let mut failed = Vec::new();
-    for Checked { name, path, source } in &files {
+    for Checked { name, path, source } in files {
         let text = String::from_utf8_lossy(name);
         match load(target, name, source, options) {
             Ok(counts) => writeln!(io::stdout(), "{text}: {counts}")?,

@@ -83,7 +83,11 @@ impl Status {
                     } else {
                         write!(out, "{report}")
                     };
-                    (shown, report.exit_code().max(has_timed_out.into()))
+                    let code = match self.wait {
+                        Some(_) => report.exit_code_of_members().max(has_timed_out.into()),
+                        None => report.exit_code(),
+                    };
+                    (shown, code)
                 }
                 Err(error) => (writeln!(io::stderr(), "error: {error}"), 2),
             };

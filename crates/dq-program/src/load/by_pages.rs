@@ -2,13 +2,14 @@
 //! recreate.
 
 use std::fs::{self, File};
-use std::io::Read;
+use std::io::{self, BufReader, Read};
 use std::path::Path;
 
+use dq_backup::internals::Download;
 use dq_client::{Session, Value};
 use dq_vfs::PAGE_SIZE;
 use dq_wire::codes::AUTH;
-use dq_wire::sqlite_header::{PAGE_COUNT, SQLITE_VERSION};
+use dq_wire::sqlite_header::{self, ENCODING, PAGE_COUNT, SQLITE_VERSION};
 use indicatif::{HumanBytes, ProgressBar};
 
 use super::input::{Input, with_suffix};
@@ -21,6 +22,9 @@ const SENT_PAGES: usize = 256;
 
 /// Header bytes 16 to 19 of a file that can be sent unchanged: 4096-byte pages and no WAL.
 const HEADER: [u8; 4] = [0x10, 0, 1, 1];
+
+/// The end of the header's fields that an application sets, which begin with the encoding.
+const SETTINGS_END: usize = 72;
 
 /// A file that consists of the pages of a database.
 pub(crate) struct Image {
@@ -71,6 +75,29 @@ impl Image {
         }
         let bytes = fs::metadata(path)?.len();
         Ok(Image { input, bytes })
+    }
+
+    /// Returns whether a database has these pages, apart from the counters in its header.
+    pub(crate) fn equals(&self, mut download: Download) -> io::Result<bool> {
+        if download.page_count * PAGE_SIZE as u64 != self.bytes {
+            return Ok(false);
+        }
+        let (mut file, mut own) = (
+            BufReader::new(File::open(&self.input.path)?),
+            [0; PAGE_SIZE],
+        );
+        for (index, page) in download.pages().enumerate() {
+            let mut page = page?;
+            file.read_exact(&mut own)?;
+            for first in [&mut page, &mut own].into_iter().filter(|_| index == 0) {
+                first[..ENCODING].fill(0);
+                first[SETTINGS_END..sqlite_header::SIZE].fill(0);
+            }
+            if page != own {
+                return Ok(false);
+            }
+        }
+        Ok(!download.has_wal()?)
     }
 
     /// Sends all pages inside a transaction, whose COMMIT replaces the database with them.

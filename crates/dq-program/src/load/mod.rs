@@ -29,6 +29,7 @@ use std::fmt;
 use std::fs::File;
 use std::path::Path;
 
+use dq_backup::internals::Download;
 use dq_client::{ErrorKind, Outcome, Session};
 use dq_vfs::{PAGE_SIZE, Vfs};
 use dq_wire::codes::FULL;
@@ -63,6 +64,8 @@ pub(crate) struct Options {
     pub(crate) in_parts: bool,
     /// Replace tables even if an index of the file may be damaged.
     pub(crate) trust_indexes: bool,
+    /// The command is `restore`, which a cluster admits even if its backup location belongs to another.
+    pub(crate) is_restore: bool,
 }
 
 /// A file that has been checked, and is ready to be loaded. It is not kept open, since there may be thousands.
@@ -123,7 +126,7 @@ impl Source {
         match &self.checked {
             Ok(findings) => findings.index_warning(),
             Err(why) => Some(format!(
-                "it fails SQLite's check, so its tables and indexes are rebuilt: {why}"
+                "it fails SQLite's check, so its indexes are rebuilt, but a corrupt full-text index or R-tree stays corrupt: {why}"
             )),
         }
     }
@@ -224,6 +227,12 @@ impl Source {
             rebuilt.map_err(|error| format!("it was loaded, but still needs REINDEX: {error}"))?;
         }
         Ok(counts)
+    }
+
+    /// Returns whether a database is an exact copy of this file.
+    pub(crate) fn is_loaded_as(&self, download: Download) -> Result<bool> {
+        Ok(self.form == Form::Database
+            && Image::of(&mut self.open()?, &self.input.path)?.equals(download)?)
     }
 
     fn has_other_order(&self) -> bool {

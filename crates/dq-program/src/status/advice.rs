@@ -239,6 +239,11 @@ impl Report {
             let unknown = "wait for the election, or see the members' logs for the cause";
             steps.push(reason.unwrap_or(unknown).to_owned());
         }
+        if has_leader && self.is_backup_overdue(std::time::SystemTime::now()) {
+            steps.push(
+                "the backup is overdue, so see the notes below, or the leader's log".to_owned(),
+            );
+        }
         steps
     }
 

@@ -1,9 +1,10 @@
-//! Compares the members' backup options and stores, since any member may come to lead.
+//! Judges the backups, and compares the members' options and stores, since any member may come to lead.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use dq_wire::BackupSettings;
 
+use super::notes::RESTORABLE_AGE_MAX;
 use super::{MemberState, Report, name};
 
 impl MemberState {
@@ -14,6 +15,38 @@ impl MemberState {
 }
 
 impl Report {
+    /// Returns the leader with its backup options, or another member if the leader makes no backups.
+    fn backup_writer(&self) -> Option<(&MemberState, &BackupSettings)> {
+        let writers = self
+            .members
+            .iter()
+            .filter_map(|seen| Some((seen, seen.backup_settings().filter(|it| it.is_on())?)));
+        writers.min_by_key(|(seen, _)| !seen.leads())
+    }
+
+    /// Returns whether the newest state that can be restored is older than the options allow.
+    pub(super) fn is_backup_overdue(&self, now: SystemTime) -> bool {
+        let Some((writer, settings)) = self.backup_writer() else {
+            return false;
+        };
+        let (newest, allowed) = if settings.changes_every_ms > 0 {
+            (self.restorable_until(), RESTORABLE_AGE_MAX)
+        } else {
+            // A backup is dated by its beginning, and may take long.
+            let every = Duration::from_millis(settings.every_ms);
+            (
+                self.last_backup(),
+                every.saturating_mul(2).max(RESTORABLE_AGE_MAX),
+            )
+        };
+        let now = now.duration_since(UNIX_EPOCH).unwrap_or_default();
+        match newest {
+            Some(time) => now.saturating_sub(Duration::from_secs(time)) > allowed,
+            // Otherwise the cluster is empty, or the first backup is under way.
+            None => !writer.leads() || writer.host().is_some_and(|it| it.backup_failure.is_some()),
+        }
+    }
+
     /// Returns each member whose backups go to another store than the leader's, with that store's id.
     pub(crate) fn unshared_backups(&self) -> impl Iterator<Item = (String, &str)> {
         let leader = self.members.iter().find(|seen| seen.leads());
@@ -29,11 +62,7 @@ impl Report {
 
     /// Names the members that differ from the leader, or from another member if the leader makes no backups.
     pub(super) fn backup_differences(&self) -> Vec<String> {
-        let writers = self
-            .members
-            .iter()
-            .filter_map(|seen| Some((seen, seen.backup_settings().filter(|it| it.is_on())?)));
-        let Some((reference, wanted)) = writers.min_by_key(|(seen, _)| !seen.leads()) else {
+        let Some((reference, wanted)) = self.backup_writer() else {
             return Vec::new();
         };
         let mut notes = Vec::new();
@@ -75,7 +104,10 @@ fn options(settings: &BackupSettings) -> [String; 5] {
     [
         ("every", duration(settings.every_ms)),
         ("keep", Some(settings.keep.to_string())),
-        ("changes-every", duration(settings.changes_every_ms)),
+        (
+            "changes-every",
+            duration(settings.changes_every_ms).or(Some("off".to_owned())),
+        ),
         ("compress", settings.compress.then(String::new)),
         ("encrypt-to", keys),
     ]
@@ -83,4 +115,55 @@ fn options(settings: &BackupSettings) -> [String; 5] {
         Some(value) => format!("--backup-{name} {value}").trim_end().to_owned(),
         None => format!("no --backup-{name}"),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::tests::report;
+    use super::*;
+
+    #[test]
+    fn backup_is_overdue_by_the_options_of_its_writer() {
+        const DAY: u64 = 86_400;
+        // The node with backups, whether they are continuous, their age, whether the last one has failed, and the verdict.
+        for (writer, is_continuous, age, has_failed, is_overdue) in [
+            (0, true, None, false, false),
+            (1, true, Some(61), true, false),
+            (1, true, Some(121), false, true),
+            (1, true, None, false, false),
+            (1, true, None, true, true),
+            (2, true, Some(61), false, false),
+            (2, true, None, false, true),
+            (1, false, Some(DAY + 3600), false, false),
+            (1, false, Some(3 * DAY), false, true),
+        ] {
+            let mut report = report("vvv", Some(1));
+            for seen in report
+                .members
+                .iter_mut()
+                .filter(|it| it.member.id == writer)
+            {
+                let host = seen
+                    .node
+                    .as_mut()
+                    .unwrap()
+                    .report
+                    .host
+                    .insert(Default::default());
+                let settings = host.backup_settings.insert(BackupSettings::default());
+                (settings.keep, settings.every_ms) = (7, 1000 * DAY);
+                settings.changes_every_ms = is_continuous.into();
+                host.last_backup = age.map(|age| 10 * DAY - age);
+                host.restorable_until = host.last_backup.filter(|_| is_continuous);
+                host.backup_failure = has_failed.then(String::new);
+            }
+            let now = UNIX_EPOCH + Duration::from_secs(10 * DAY);
+            assert_eq!(
+                report.is_backup_overdue(now),
+                is_overdue,
+                "{writer} {age:?} {has_failed}"
+            );
+            assert_eq!(report.exit_code_of_members(), 0);
+        }
+    }
 }

@@ -4,7 +4,7 @@
 //!   --server ─▶ member list, from the leader or the newest log ─▶ ask each member who leads ─▶ Report
 //! ```
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use dq_client::{Cluster, HostReport, Member, MemberReport, NodeStatus, Obstacle, Role};
 use dq_raft::DiskTrouble;
@@ -229,7 +229,7 @@ impl Report {
             && self.missing_voters().is_none()
             && self.missing_standbys().is_none()
             && self.findings.joining.is_empty();
-        self.exit_code() == 0 && is_complete && self.members.iter().all(follows)
+        self.exit_code_of_members() == 0 && is_complete && self.members.iter().all(follows)
     }
 
     /// Returns the index of the leader's last entry. C dqlite does not report it.
@@ -271,6 +271,12 @@ impl Report {
     }
 
     pub(crate) fn exit_code(&self) -> u8 {
+        let is_overdue = self.is_backup_overdue(SystemTime::now());
+        self.exit_code_of_members().max(is_overdue.into())
+    }
+
+    /// Leaves out the backups, which must not hold up a deployment or a restore.
+    pub(crate) fn exit_code_of_members(&self) -> u8 {
         match self.leader() {
             None => 2,
             Some(_) => self

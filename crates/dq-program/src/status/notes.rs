@@ -20,7 +20,7 @@ const CERTIFICATE: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 const LAG_MAX: u64 = 1000;
 
 /// Even an idle cluster extends its continuous backup once a minute.
-const RESTORABLE_AGE_MAX: Duration = Duration::from_secs(120);
+pub(super) const RESTORABLE_AGE_MAX: Duration = Duration::from_secs(120);
 
 impl Report {
     /// Returns the warnings.

@@ -217,9 +217,14 @@ fn backups(directory: &Path) -> Vec<(u64, String)> {
         .collect()
 }
 
-/// Returns the settings of a node that makes scheduled backups.
+/// Returns the settings of a node that makes only full backups.
 fn schedule(directory: &Path, every: &str, keep: &str) -> Options {
+    with_changes(directory, every, keep, "off")
+}
+
+fn with_changes(directory: &Path, every: &str, keep: &str, changes: &str) -> Options {
     let options = Options::quick(1).with(&["--backup-to", directory.to_str().expect("text")]);
+    let options = options.with(&["--backup-changes-every", changes]);
     options.with(&["--backup-every", every, "--backup-keep", keep])
 }
 
@@ -306,7 +311,11 @@ fn backup_directory_belongs_to_one_cluster() {
     fs::create_dir(dir.path().join("2020-01-01T00-00-00Z")).expect("created");
     let first = scheduled(dir.path(), "100");
     wait_for(TIMEOUT, "a backup", || made(&first) >= 1);
-    let second = scheduled(dir.path(), "1");
+    let mut second = single(&[]);
+    pool([&second], "app").run("CREATE TABLE t (a)");
+    second.stop().expect("it stops");
+    second.set_arguments(schedule(dir.path(), "1s", "1").arguments);
+    testutil::lead_again(&mut second);
     wait_for_log(TIMEOUT, &second, "those of another cluster");
     let before = made(&first);
     wait_for(TIMEOUT, "two more", || made(&first) >= before + 2);
@@ -360,7 +369,7 @@ fn take_over_notices_an_owner_that_it_cannot_ask() {
     let files = Authority::new().issue(dir.path(), &["dq", "127.0.0.1"], Flaw::None);
     let location = dir.path().join("backups");
     fs::create_dir(&location).expect("created");
-    let options = schedule(&location, "1d", "2").with(&["--backup-changes-every=20ms"]);
+    let options = with_changes(&location, "1d", "2", "20ms");
     let old = testutil::start(Kind::Dq, options.tls(&files));
     let writer = testutil::patient()
         .tls(files.config())
@@ -394,7 +403,7 @@ fn take_over_notices_an_owner_that_it_cannot_ask() {
 #[test]
 fn take_over_notices_a_quiet_owner_that_has_the_same_addresses() {
     let dir = tempfile::tempdir().expect("a directory");
-    let options = schedule(dir.path(), "1d", "2").with(&["--backup-changes-every=20ms"]);
+    let options = with_changes(dir.path(), "1d", "2", "20ms");
     let (old, new) = (testutil::start(Kind::Dq, options), single(&[]));
     pool([&old], "app").run("CREATE TABLE t (a)");
     wait_for(TIMEOUT, "a backup", || made(&old) >= 1);
@@ -443,14 +452,14 @@ fn recovered_cluster_must_be_handed_the_location() {
 
 #[test]
 fn node_from_an_old_image_must_be_handed_the_location() {
-    for changes in [&[][..], &["--backup-changes-every=20ms"]] {
+    for changes in ["off", "20ms"] {
         let dir = tempfile::tempdir().expect("a directory");
         let location = Location::directory(dir.path());
         let latest = || location.restore(None).map(|(state, _)| state["app"].len());
         let insert = |server: &Server, count| {
             pool([server], "app").run(&"INSERT INTO t (v) VALUES (0);".repeat(count));
         };
-        let mut server = testutil::start(Kind::Dq, schedule(dir.path(), "1s", "2").with(changes));
+        let mut server = testutil::start(Kind::Dq, with_changes(dir.path(), "1s", "2", changes));
         pool([&server], "app").run("CREATE TABLE t (id INTEGER PRIMARY KEY, v)");
         server.stop().expect("it stops");
         let image = directory::files(&server.data_dir());
@@ -795,9 +804,7 @@ fn retention_does_not_count_a_backup_that_has_lost_files() {
     fs::create_dir(day(5)).expect("created");
     fs::copy(day(2).join("app"), day(5).join("app")).expect("copied");
     fs::create_dir_all(day(6).join("subdirectory")).expect("created");
-    let location = cluster.dir.path().to_str().expect("UTF-8");
-    let schedule = ["--backup-to", location, "--backup-keep", "2"];
-    let node = testutil::start(Kind::Dq, Options::quick(1).with(&schedule));
+    let node = testutil::start(Kind::Dq, schedule(cluster.dir.path(), "1d", "2"));
     pool([&node], "app").run("CREATE TABLE t (a)");
     wait_for(TIMEOUT, "the oldest is deleted", || !day(1).exists());
     assert!(day(2).join("app").exists());

@@ -46,7 +46,12 @@ fn join_and_lead(leader: &Server, id: u64) -> Server {
 fn nodes_join_despite_constraint_violations() {
     let backups = tempfile::tempdir().expect("a directory");
     let to = backups.path().to_str().expect("text");
-    let options = options(1).with(&["--backup-to", to, "--backup-every", "1s"]);
+    let options = options(1).with(&[
+        "--backup-to",
+        to,
+        "--backup-every=1s",
+        "--backup-changes-every=off",
+    ]);
     let first = testutil::start(Kind::Dq, options);
     let mine = pool(&first, "mine");
     mine.run(

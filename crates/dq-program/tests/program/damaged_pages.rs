@@ -451,7 +451,7 @@ fn scheduled_backups_of_the_other_databases_go_on() {
     fs::create_dir(&store).expect("it is made");
     server.set_arguments(
         options("256K")
-            .with(&["--backup-to", text(&store)])
+            .with(&["--backup-to", text(&store), "--backup-changes-every=off"])
             .arguments,
     );
     lead_again(&mut server);

@@ -4,6 +4,8 @@
 
 mod access;
 mod backup;
+mod backup_duty;
+mod backup_location;
 #[cfg(all(target_os = "linux", target_arch = "x86_64"))]
 mod bad_sectors;
 mod certificates;

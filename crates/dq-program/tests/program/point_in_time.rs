@@ -401,15 +401,18 @@ fn another_cluster_stores_no_changes() {
     let owner = node(&location, &[]);
     save(&owner, &location, "first");
     save(&owner, &location, "own");
-    let mut other = node(&location, &[]);
+    let mut other = testutil::single(&[]);
     write([&other], "foreign");
+    other.stop().expect("it stops");
+    other.set_arguments(location.options(Options::quick(1), "20ms").arguments);
+    lead_again(&mut other);
     wait_for_log(
         TIMEOUT,
         &other,
         "cannot back up changes: the backups there are those of another cluster",
     );
     write([&other], "more");
-    other.stop().expect("it stops");
+    other.stop().expect_err("its changes are not stored");
     assert_eq!(runs(&location).len(), 1);
     saved(&location, "own");
 }

@@ -482,6 +482,13 @@ impl NodeBuilder {
         self
     }
 
+    /// Makes the first clients of an empty cluster wait for the backups, which the caller starts right after the node.
+    #[doc(hidden)]
+    pub fn awaits_backups(mut self) -> NodeBuilder {
+        self.settings.backup_location = crate::internals::BackupLocation::Unknown;
+        self
+    }
+
     /// Sets how connections to other nodes are opened. The default is plain TCP and abstract unix sockets.
     pub fn dialer(mut self, dialer: impl Dial) -> NodeBuilder {
         self.dialer = Some(Arc::new(dialer));

@@ -213,22 +213,12 @@ impl Node {
     /// # Errors
     /// The node had already failed, or the log could not be closed.
     pub fn stop(self) -> Result<(), StopError> {
-        self.stop_with(|| ())
-    }
-
-    /// Like [`Node::stop`], but calls `last` after the handover, while the node still runs.
-    ///
-    /// # Errors
-    /// As [`Node::stop`].
-    #[doc(hidden)]
-    pub fn stop_with(self, last: impl FnOnce()) -> Result<(), StopError> {
         self.0.check_process().map_err(StopError::new)?;
         self.0.finish_own_calls();
         let departed = self.0.mailbox.ask(Mail::Depart);
         if departed.recv_timeout(HAND_OVER).unwrap_or(false) {
             log::debug!("node {}: not the leader any more, stopping", self.0.id);
         }
-        last();
         self.0.end().map(drop)
     }
 

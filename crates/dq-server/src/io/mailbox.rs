@@ -16,6 +16,7 @@ use super::sys::threads::lock;
 use crate::exec::Finished;
 use crate::metrics::{Metrics, SlowStatement};
 use crate::node::databases::apply::Databases;
+use crate::node::for_backups::{LastState, TermStart};
 use crate::node::sessions::connection::ConnId;
 use crate::node::{BootstrapError, Input, Membership, ReceivedSnapshot, Status};
 
@@ -62,6 +63,10 @@ pub enum Mail {
     Metrics(Sender<Box<Metrics>>),
     /// Reply with the status and the committed databases.
     Databases(Sender<(Status, Databases)>),
+    /// Reply with the beginning of the term, if this node leads.
+    TermStart(Sender<Option<TermStart>>),
+    /// Reply with the node's state once it has stopped.
+    LastState(Sender<LastState>),
     /// Reply with the identity of this node's cluster, if it has one.
     ClusterId(Sender<Option<ClusterId>>),
     /// Set the failure domain that DESCRIBE reports.

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crossbeam_channel::Sender;
+use crossbeam_channel::{Receiver, Sender};
 use dq_raft::log::identity::ClusterId;
 use dq_raft::log::rebuild::Rebuild;
 use dq_raft::log::reserve::RESERVE_FILE;
@@ -18,6 +18,8 @@ use super::{BackupMetrics, DiskMetrics, Metrics, Rebuilds};
 use crate::io::mailbox::{Mail, Mailbox};
 use crate::io::sys::host::Host;
 use crate::node::databases::apply::Databases;
+use crate::node::for_backups::{LastState, TermStart};
+use crate::node::request::restore_only::BackupLocation;
 use crate::node::{Input, Status};
 
 /// How long to wait for the event loop to respond.
@@ -94,6 +96,24 @@ impl Meter {
     #[doc(hidden)]
     pub fn cluster_id(&self) -> Option<Option<ClusterId>> {
         self.ask(Mail::ClusterId)
+    }
+
+    /// Returns the beginning of the node's term, or `None` if it does not lead or respond.
+    #[doc(hidden)]
+    pub fn term_start(&self) -> Option<TermStart> {
+        self.ask(Mail::TermStart)?
+    }
+
+    /// Returns a channel that gets the node's state when it stops.
+    #[doc(hidden)]
+    pub fn last_state(&self) -> Receiver<LastState> {
+        self.mailbox.ask(Mail::LastState)
+    }
+
+    /// Tells the node whose backup location it has.
+    #[doc(hidden)]
+    pub fn set_backup_location(&self, location: BackupLocation) {
+        self.mailbox.report(Input::BackupLocation(location));
     }
 
     /// Returns the absolute path of the data directory.

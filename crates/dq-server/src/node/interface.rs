@@ -10,6 +10,7 @@ use super::databases::relocation::Relocation;
 use super::leader::indexes::{IndexCheck, Progress};
 use super::request::access::Access;
 use super::request::read_confirmation::{NoReadIndex, ReadId};
+use super::request::restore_only::BackupLocation;
 use super::sessions::connection::{ConnId, Origin};
 use super::{Polled, ReceivedSnapshot};
 use crate::exec::{Finished, Job};
@@ -84,6 +85,8 @@ pub enum Input<'a> {
     HandoverAnswered(u64, bool),
     /// An [`Output::CheckIndexes`] has got this far.
     IndexesChecked(Box<IndexCheck>, Progress),
+    /// The backups have read their location, or are about to.
+    BackupLocation(BackupLocation),
     /// Stop gracefully: reject new requests, complete those in flight, then emit [`Output::Stopped`].
     Stop,
     /// A new stream to this peer is open.

@@ -54,10 +54,12 @@ use raft::membership::Members;
 pub use raft::roles::{Polled, ProbeResponse};
 use raft::{Due, Raft};
 pub(crate) use request::interrupt::RunTime;
+use request::restore_only::RestoreOnly;
 use sessions::Sessions;
 use sessions::connection::{Conn, ConnId};
 
 pub mod databases;
+pub(crate) mod for_backups;
 mod interface;
 mod invariants;
 pub(crate) mod leader;
@@ -97,6 +99,7 @@ pub struct Replica {
     databases: DatabaseRegistry,
     raft: Raft,
     leadership: Leadership,
+    restore_only: RestoreOnly,
 }
 
 /// The initial state of a node.
@@ -119,6 +122,7 @@ impl Replica {
         let members = Members::new(&start.settings);
         Replica {
             now: 0,
+            restore_only: RestoreOnly::new(start.settings.backup_location.clone()),
             settings: start.settings,
             failed: false,
             out: VecDeque::new(),
@@ -194,6 +198,7 @@ impl Replica {
             Input::Depart => self.depart(),
             Input::HandoverAnswered(term, is_final) => self.handover_answered(term, is_final),
             Input::IndexesChecked(check, progress) => self.indexes_checked(&check, progress),
+            Input::BackupLocation(location) => self.set_backup_location(location),
             Input::Stop => self.stop(),
             Input::PeerConnected(id) => {
                 self.record_reachable(id, true);
@@ -230,6 +235,7 @@ impl Replica {
         }
         self.respond_to_deferred_leader_requests();
         self.end_head_starts();
+        self.end_wait_for_backup_location();
         self.end_idle_transactions();
         self.end_lost_transactions();
         self.probe_lock_holders();
@@ -340,6 +346,7 @@ impl Replica {
             self.raft.members.waiting.deadline(),
             self.poll_deadline(),
             self.handover_deadline(),
+            self.restore_only.waits_until,
         ];
         earliest(parts).unwrap_or(u64::MAX)
     }

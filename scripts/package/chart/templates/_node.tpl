@@ -40,7 +40,8 @@
 {{- with $.Values.backup }}
 - {name: DQ_BACKUP_EVERY, value: {{ quote .every }}}
 - {name: DQ_BACKUP_KEEP, value: {{ int .keep | quote }}}
-- {name: DQ_BACKUP_CHANGES_EVERY, value: {{ quote .changesEvery }}}
+{{- /* YAML reads a bare `off` as false. */}}
+- {name: DQ_BACKUP_CHANGES_EVERY, value: {{ toString (ternary "1s" .changesEvery (kindIs "invalid" .changesEvery)) | replace "false" "off" | quote }}}
 {{- if .compress }}
 - {name: DQ_BACKUP_COMPRESS, value: "true"}
 {{- end }}

@@ -37,11 +37,13 @@
   {{- fail "backups have two locations: set only one of backup.url and backup.claimName" }}
 {{- else if and .backup.directory (not .backup.claimName) }}
   {{- fail "backup.directory is a directory on a claim: set backup.claimName, or put the prefix into backup.url" }}
-{{- else if and (not $location) (or .restore.enabled .backup.secretName .backup.encryptTo .backup.compress) }}
+{{- else if and (not $location) (or .backup.encryptTo .backup.compress (and (not .restore.from) (or .restore.enabled .backup.secretName))) }}
   {{- fail "backups have no location: set backup.url or backup.claimName" }}
-{{- else if and (not .restore.enabled) (or .restore.at .restore.identitySecretName) }}
+{{- else if and (not .restore.enabled) (or .restore.from .restore.at .restore.identitySecretName) }}
   {{- fail "nothing would be restored: set restore.enabled" }}
-{{- else if and .restore.enabled $.Release.IsInstall .backup.encryptTo (not .restore.identitySecretName) }}
+{{- else if and .restore.from (eq (trimSuffix "/" .restore.from) (.backup.url | default (printf "%s/%s" .backup.claimName .backup.directory) | trimSuffix "/")) }}
+  {{- fail "restore.from is where this release would back up to: give the release another location, or leave out restore.from to take this one over" }}
+{{- else if and .restore.enabled $.Release.IsInstall .backup.encryptTo (not .restore.from) (not .restore.identitySecretName) }}
   {{- fail "encrypted backups need their key: set restore.identitySecretName, or add backup.encryptTo after the restore" }}
 {{- else if and .restore.enabled $.Release.IsInstall (not .replicas) }}
   {{- fail "a restore needs a running cluster: set replicas to 1 or more" }}

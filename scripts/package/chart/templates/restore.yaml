@@ -1,6 +1,11 @@
 {{- if .Values.restore.enabled }}
 {{- /* `env` may include settings for S3. */}}
 {{- $env := include "dq.withEnv" (dict "root" . "own" (include "dq.env" .)) }}
+{{- $from := .Values.restore.from | default "" }}
+{{- $source := splitn "/" 2 $from }}
+{{- $claim := ternary "" $source._0 (hasPrefix "s3://" $from) }}
+{{- /* A pod cannot have two volumes for one claim. */}}
+{{- $volume := ternary "backup" "source" (eq $claim (.Values.backup.claimName | default "")) }}
 apiVersion: batch/v1
 kind: Job
 metadata:
@@ -10,8 +15,9 @@ metadata:
     # `helm install` waits for this Job, and an upgrade does not repeat it.
     helm.sh/hook: post-install
 spec:
-  # A repeat overwrites nothing, because `restore` refuses databases that have tables.
+  # A repeat goes on where the last attempt has ended, and overwrites nothing.
   backoffLimit: 4
+  ttlSecondsAfterFinished: 86400
   template:
     metadata:
       {{- $client := dict (printf "%s-client" (include "dq.name" .)) "true" }}
@@ -36,20 +42,53 @@ spec:
             {{- if .Values.restore.identitySecretName }}
             - --identity=/etc/dq/identity/backup.key
             {{- end }}
+            {{- if $from }}
+            - {{ ternary $from "/source" (empty $claim) | quote }}
+            {{- else }}
             - --take-over
             - {{ include "dq.backupLocation" . | quote }}
+            {{- end }}
           env:
             {{- $env | nindent 12 }}
           resources: {{ toJson .Values.resources }}
           volumeMounts:
             {{- include "dq.mounts" . | nindent 12 }}
+            {{- if $claim }}
+            - {name: {{ $volume }}, mountPath: /source, readOnly: true{{ with $source._1 }}, subPath: {{ quote . }}{{ end }}}
+            {{- end }}
             {{- if .Values.restore.identitySecretName }}
             - {name: identity, mountPath: /etc/dq/identity, readOnly: true}
             {{- end }}
       volumes:
         {{- include "dq.volumes" . | nindent 8 }}
+        {{- if and $claim (eq $volume "source") }}
+        - name: source
+          persistentVolumeClaim: {claimName: {{ quote $claim }}, readOnly: true}
+        {{- end }}
         {{- with .Values.restore.identitySecretName }}
         - name: identity
           secret: {secretName: {{ quote . }}}
         {{- end }}
+{{- /* Only Helm itself can look something up. A tool that renders the chart would see the same object twice. */}}
+{{- if lookup "apps/v1" "StatefulSet" .Release.Namespace "" }}
+---
+# Helm does not delete hooks with their release. So this Job takes the other one's place, runs no pod, and is deleted.
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: {{ include "dq.name" . }}-restore
+  labels: {{ include "dq.labels" . }}
+  annotations:
+    helm.sh/hook: pre-delete
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+spec:
+  completions: 0
+  template:
+    spec:
+      {{- include "dq.pod" . | nindent 6 }}
+      restartPolicy: Never
+      containers:
+        - name: none
+          {{- include "dq.container" . | nindent 10 }}
+{{- end }}
 {{- end }}

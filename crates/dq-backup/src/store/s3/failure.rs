@@ -19,6 +19,8 @@ pub(super) enum Failure {
     },
     /// A page of a listing is not the last, but does not say how to get the next.
     TruncatedListing,
+    /// A part of an object was asked for, and the whole has arrived.
+    IgnoredRange,
     /// The certificate of the store is not acceptable.
     Certificate(CertificateError),
     /// No complete response has arrived.
@@ -89,6 +91,7 @@ impl Failure {
                 _ => return None,
             },
             Failure::TruncatedListing => "use a store that supports ListObjectsV2",
+            Failure::IgnoredRange => "use a store that supports GetObject with ranges",
             Failure::Certificate(CertificateError::UnknownIssuer) => {
                 "set AWS_CA_BUNDLE to a file with the certificate of the store's CA"
             }
@@ -117,6 +120,7 @@ impl fmt::Display for Failure {
             Failure::TruncatedListing => {
                 f.write_str("the listing is truncated, and has no continuation token")
             }
+            Failure::IgnoredRange => f.write_str("the store has ignored the range of a request"),
             Failure::Certificate(why) => write!(f, "the store's certificate is not valid ({why})"),
             Failure::Network(_, why) => f.write_str(why),
             Failure::Library(error) => f.write_str(&with_causes(error)),

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http_body_util::BodyExt;
+use hyper::header::{CONTENT_RANGE, RANGE};
 use hyper::{Method, StatusCode};
 use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpRequestBody,
@@ -98,6 +99,7 @@ impl HttpService for Service {
         // It may also be a service that issues credentials.
         let host = head.uri.host().unwrap_or_default().to_owned();
         let reads_object = head.method == Method::GET && head.uri.query().is_none();
+        let wants_range = head.headers.contains_key(RANGE);
         let (body, sent) = watched(body).await?;
         let response = tokio::select! {
             // After a pause of this process, both may be ready.
@@ -105,9 +107,17 @@ impl HttpService for Service {
             response = self.0.execute(HttpRequest::from_parts(head, body)) => response?,
             () = async { let _ = sent.await; sleep(limit).await } => return Err(silent()),
         };
-        let ((head, mut body), mut content) = (response.into_parts(), Vec::new());
+        let ((mut head, mut body), mut content) = (response.into_parts(), Vec::new());
         while let Some(frame) = timeout(limit, body.frame()).await.map_err(|_| silent())? {
             content.extend_from_slice(&frame?.into_data().unwrap_or_default());
+        }
+        if wants_range && head.status == StatusCode::OK {
+            // rclone sends the range with this status. The library checks which range it is.
+            if head.headers.contains_key(CONTENT_RANGE) {
+                head.status = StatusCode::PARTIAL_CONTENT;
+            } else {
+                ATTEMPT.with(|it| it.failure.set(Some(Failure::IgnoredRange)));
+            }
         }
         if !(reads_object && head.status.is_success()) {
             ATTEMPT.with(|it| it.failure.set(failure(host, head.status, &content)));

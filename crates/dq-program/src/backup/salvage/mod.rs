@@ -9,6 +9,7 @@
 
 mod build;
 mod orphans;
+mod rtree;
 mod schema;
 mod source;
 #[cfg(test)]
@@ -65,6 +66,7 @@ pub(super) fn write(export: &Path, damaged: BTreeSet<u32>, path: &Path) -> Resul
         notes: Vec::new(),
     };
     let outdated = salvage.copy(forest)?;
+    let rtrees = rtree::damaged(&salvage.schema, &outdated);
     let mut notes = salvage.finish()?;
     let mut db = open(file.path());
     for name in outdated {
@@ -78,6 +80,9 @@ pub(super) fn write(export: &Path, damaged: BTreeSet<u32>, path: &Path) -> Resul
                 "an index is not rebuilt ({why}): run `{sql}` on the file with the application's own SQLite"
             ));
         }
+    }
+    if let Ok(db) = &mut db {
+        notes.extend(rtrees.iter().map(|it| it.rebuild(db)));
     }
     drop(db);
     if let Err(why) = SqliteFile::open(&vfs, file.path()).and_then(|mut it| it.check()) {

@@ -48,7 +48,7 @@ pub(super) struct Definition {
     /// Zero if it has no B-tree, or if that is not known.
     pub(super) root: u32,
     /// An index for a constraint has none.
-    sql: Option<Vec<u8>>,
+    pub(super) sql: Option<Vec<u8>>,
     /// The kind of its B-tree, if it has one.
     pub(super) keys: Option<Keys>,
     /// It is not from an intact part of the schema.
@@ -241,7 +241,7 @@ impl Encoding {
             Encoding::Utf16Le => u16::from_le_bytes,
             Encoding::Utf16Be => u16::from_be_bytes,
         };
-        let units = text.chunks_exact(2).map(|it| unit([it[0], it[1]]));
+        let units = text.as_chunks::<2>().0.iter().map(|it| unit(*it));
         String::from_utf16_lossy(&Vec::from_iter(units)).into_bytes()
     }
 

@@ -17,6 +17,9 @@ const FIRST_TRUNK: usize = 32;
 const FREE_PAGES: usize = 36;
 pub(super) const AUTO_VACUUM: usize = 52;
 
+/// How many pages decide the usable size if the header is damaged.
+const SAMPLED_PAGES: usize = 64;
+
 /// SQLite reads no deeper tree.
 const DEPTH_MAX: u32 = 20;
 
@@ -90,9 +93,11 @@ impl Source {
             knows_free_pages: false,
         };
         let first = source.page(1)?;
-        if source.is_intact(1) {
-            source.usable -= usize::from(first[RESERVED_BYTES]);
-        }
+        source.usable = if source.is_intact(1) {
+            PAGE_SIZE - usize::from(first[RESERVED_BYTES])
+        } else {
+            source.usable_of_intact_pages()?
+        };
         if first.starts_with(MAGIC) {
             source.place_free_pages(&first)?;
         }
@@ -105,11 +110,37 @@ impl Source {
         Ok(source)
     }
 
+    /// Returns the usable size that the B-trees show, since SQLite fills each page from there downwards.
+    fn usable_of_intact_pages(&self) -> io::Result<usize> {
+        let mut pages = Vec::new();
+        for number in self.numbers().filter(|it| self.is_intact(*it)) {
+            let node = self.node_as_found(number)?;
+            if node.is_some_and(|it| !it.cells.is_empty()) {
+                pages.push((number, self.page(number)?));
+            }
+            if pages.len() == SAMPLED_PAGES {
+                break;
+            }
+        }
+        let fits = |usable: &usize| {
+            let mut nodes = pages
+                .iter()
+                .filter_map(|(number, page)| Node::parse(*number, &page[..*usable]));
+            nodes.any(|node| node.is_whole && node.end == *usable)
+        };
+        let sizes = PAGE_SIZE - usize::from(u8::MAX)..=PAGE_SIZE;
+        Ok(sizes.rev().find(fits).unwrap_or(PAGE_SIZE))
+    }
+
     fn place_free_pages(&mut self, first: &PageBytes) -> io::Result<()> {
         let (mut trunk, mut free) = (u32_at(first, FIRST_TRUNK), BTreeSet::new());
         while self.is_intact(trunk) && free.insert(trunk) {
             let page = self.page(trunk)?;
-            let leaves = page[8..].chunks_exact(4).take(u32_at(&page, 4) as usize);
+            let leaves = page[8..]
+                .as_chunks::<4>()
+                .0
+                .iter()
+                .take(u32_at(&page, 4) as usize);
             free.extend(leaves.map(|leaf| u32_at(leaf, 0)));
             trunk = u32_at(&page, 0);
         }

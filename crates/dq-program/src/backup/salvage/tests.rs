@@ -234,3 +234,52 @@ fn interior_page_of_a_deep_table_loses_nothing() {
     assert_eq!(notes, "table \"t\" has 700 rows, and may have lost others");
     assert!(rows(&db, all) == rows(&original.db, all));
 }
+
+#[test]
+fn reserved_bytes_are_found_without_the_header() {
+    let mut original = Original::new("");
+    let mut reserved: std::ffi::c_int = 12;
+    // SAFETY: the connection is open, and this operation takes a pointer to an integer.
+    let code = unsafe {
+        let operation = rusqlite::ffi::SQLITE_FCNTL_RESERVE_BYTES;
+        let (db, argument) = (original.db.handle(), (&raw mut reserved).cast());
+        rusqlite::ffi::sqlite3_file_control(db, c"main".as_ptr(), operation, argument)
+    };
+    assert_eq!(code, 0);
+    let fill = "CREATE TABLE t (v); WITH RECURSIVE c(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM c LIMIT 99)
+        INSERT INTO t SELECT printf('%.*c', i * 100, 'v') || i FROM c; VACUUM; DELETE FROM t WHERE rowid = 1";
+    original.db.execute_batch(fill).expect("filled");
+    original.bytes = fs::read(original.dir.path().join("original")).expect("read");
+    assert_eq!(original.bytes[20], 12);
+    for bit in [20 * 8 + 2, 2000 * 8] {
+        let (db, _) = original.salvage(&[(1, Some(bit))]);
+        assert!(rows(&db, "SELECT v FROM t") == rows(&original.db, "SELECT v FROM t"));
+    }
+}
+
+#[test]
+fn rtree_is_rebuilt_from_what_is_left() {
+    let original = Original::new(
+        "CREATE VIRTUAL TABLE geo USING rtree (id, x0, x1, +label);
+         WITH RECURSIVE c(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM c LIMIT 4000)
+         INSERT INTO geo SELECT i, i, i + 1, 'a' FROM c",
+    );
+    let all = "SELECT id, x0, x1 FROM geo";
+    let before = rows(&original.db, all);
+    for (table, is_whole) in [
+        ("geo_rowid", true),
+        ("geo_parent", true),
+        ("geo_node", false),
+    ] {
+        let mut leaves = original
+            .pages
+            .iter()
+            .filter(|it| it.1.0 == table && it.1.1 > 0);
+        let page = *leaves.next_back().expect("a leaf").0;
+        let (db, notes) = original.salvage(&[(page, None)]);
+        assert!(notes.contains("the R-tree \"geo\" is rebuilt"), "{notes}");
+        let after = rows(&db, all);
+        assert!(after.is_subset(&before) && after.len() > 3000, "{table}");
+        assert_eq!(after == before, is_whole, "{table}");
+    }
+}

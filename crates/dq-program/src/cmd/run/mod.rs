@@ -309,6 +309,9 @@ pub(crate) fn serve(run: &Run) -> Result<()> {
     let tls = tls_config(run)?;
     let backups = run.backups.builder()?;
     let mut builder = settings(run, tls.as_ref())?;
+    if backups.is_some() {
+        builder = builder.awaits_backups();
+    }
     let http = run.http.bind(tls.as_ref(), run.tls.insecure)?;
     if let Some(url) = http.url(&run.address) {
         builder = builder.http_url(url).reserve_files(http.files_max());

@@ -102,12 +102,13 @@ impl EventLoop {
                 let _ = reply.send(Box::new(self.metrics()));
             }
             Mail::Databases(reply) => {
-                let databases = self.parts.node.databases();
-                let written = databases.filter(|(_, version)| !version.holds_nothing());
-                let cloned = written.map(|(name, version)| (name.clone(), version.clone()));
-                let status = self.parts.node.status();
-                let _ = reply.send((status, cloned.collect()));
+                let node = &self.parts.node;
+                let _ = reply.send((node.status(), node.written_databases()));
             }
+            Mail::TermStart(reply) => {
+                let _ = reply.send(self.parts.node.term_start(now_ms()));
+            }
+            Mail::LastState(reply) => self.wants_last_state = Some(reply),
             Mail::FailureDomain(code) => self.parts.node.set_failure_domain(code),
             Mail::BusyTimeout(ms) => self.parts.node.set_busy_timeout(ms),
             Mail::Begin(reply) => {

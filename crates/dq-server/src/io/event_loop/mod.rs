@@ -37,6 +37,7 @@ use super::sys::heap::Heap;
 use crate::exec::Job;
 use crate::internals::FATAL_TARGET;
 use crate::metrics::ShellMetrics;
+use crate::node::for_backups::LastState;
 use crate::node::sessions::connection::ConnId;
 use crate::node::{Input, Replica};
 use crate::reader::mail::ReaderMail;
@@ -129,6 +130,8 @@ pub(crate) struct EventLoop {
     refusing: bool,
     /// Replies to callers that wait for a transfer of leadership.
     transferring: Vec<crossbeam_channel::Sender<bool>>,
+    /// The reply to a caller that waits for the state in which the node stops.
+    wants_last_state: Option<crossbeam_channel::Sender<LastState>>,
     /// When the next round of housekeeping is due.
     next_housekeeping: u64,
     /// It is also due after the log write that brings the total bytes logged to this number.
@@ -211,6 +214,7 @@ impl EventLoop {
             heap: Heap::default(),
             refusing: false,
             transferring: Vec::new(),
+            wants_last_state: None,
             next_housekeeping: 0,
             housekeeping_at_bytes: 0,
             was_erasing: false,
@@ -497,6 +501,10 @@ impl EventLoop {
                 log::error!(target: FATAL_TARGET, "node {} has failed and is stopping: {error}", self.parts.id);
             }
             self.parts.reads.fail(&error.to_string());
+        }
+        if let Some(reply) = &self.wants_last_state {
+            // The caller may have gone.
+            let _ = reply.send(self.parts.node.last_state(std::time::Instant::now()));
         }
         self.parts.peers.stop_keepalive();
         // Tell readers right away that no new versions will come.

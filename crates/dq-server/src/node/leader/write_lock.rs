@@ -483,7 +483,8 @@ impl Leadership {
 impl Replica {
     pub(crate) fn take_free_write_lock(&mut self, conn: &Conn) {
         let has_capacity = self.has_write_capacity() && self.leadership.transfer.quiesce.is_none();
-        if let Some(head) = self.leadership.head_of(conn)
+        if self.restore_only_refusal(conn).is_none()
+            && let Some(head) = self.leadership.head_of(conn)
             && has_capacity
             && conn.may_write()
             && !self.sessions.has_too_many_results(&self.settings)
@@ -517,6 +518,9 @@ impl Replica {
         }
         if self.leadership.transfer.quiesce.is_some() {
             return self.refuse_unless_done(conn);
+        }
+        if let Some(why) = self.restore_only_refusal(conn) {
+            return self.refuse_write(conn, READ_ONLY.code, &why);
         }
         if self.raft.driver.is_out_of_space() {
             return self.refuse_write(conn, FULL.code, &self.raft.no_space_message());

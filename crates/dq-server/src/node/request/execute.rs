@@ -88,6 +88,10 @@ impl Replica {
         let is_held_back = match &request.state {
             State::AwaitingLeader(Task::Open(opening)) => {
                 self.is_serving() && self.awaits_index_check(opening)
+                    || needs_leader && self.awaits_backup_location(&opening.name)
+            }
+            State::AwaitingLeader(Task::Sql(_)) if needs_leader => {
+                (conn.session.as_ref()).is_some_and(|it| self.awaits_backup_location(&it.database))
             }
             _ => false,
         };

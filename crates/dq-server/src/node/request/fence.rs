@@ -70,7 +70,8 @@ impl Replica {
     }
 }
 
-fn has_other_holder(vfs: &Arc<Vfs>, leases: &Version, fences: &[Fence]) -> Result<bool, Error> {
+/// Opens a version of the leases for a query on the event loop.
+pub(super) fn open_leases(vfs: &Arc<Vfs>, leases: &Version) -> Result<Db, Error> {
     // With a budget, SQLite would fail at a page that has been spilled to disk.
     let pages = (1..=LOADED_PAGES_MAX.min(leases.page_count())).map(PageNo);
     for page in pages.filter_map(|no| leases.try_read(DATABASE.as_bytes(), no).ok()?) {
@@ -80,6 +81,11 @@ fn has_other_holder(vfs: &Arc<Vfs>, leases: &Version, fences: &[Fence]) -> Resul
     let (pin, write) = (leases.clone(), Write::None);
     db.grant(Access { pin, write });
     db.set_budget(Some(STEPS_MAX));
+    Ok(db)
+}
+
+fn has_other_holder(vfs: &Arc<Vfs>, leases: &Version, fences: &[Fence]) -> Result<bool, Error> {
+    let mut db = open_leases(vfs, leases)?;
     let mut query = match db.prepare(b"SELECT 1 FROM lease WHERE name = ? AND holder <> ?") {
         // There is no such table.
         Err(error) if error.code == ERROR => return Ok(false),

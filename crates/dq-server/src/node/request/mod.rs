@@ -40,6 +40,7 @@ pub mod read_confirmation;
 pub(crate) mod receipts;
 pub(crate) mod repeats;
 pub(crate) mod response;
+pub(crate) mod restore_only;
 pub(crate) mod resume;
 
 /// The heartbeat timeout reported in the response to CLIENT. It is not enforced.
@@ -441,6 +442,7 @@ impl Replica {
                 self.statement(conn, db.into(), Some(stmt), work, size);
             }
             WireRequest::ExecSql { db, sql, params } => {
+                conn.is_restore |= sql == dq_wire::restore::MARKER.as_bytes();
                 let text = Text::new(SqlText::within(body, sql), params_of(body, params));
                 self.statement(conn, db, None, Work::ExecText(text), size);
             }

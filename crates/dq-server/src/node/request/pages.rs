@@ -544,6 +544,9 @@ impl Replica {
             conn.request = Some(request);
             return hold(conn, 0, encode(&response));
         }
+        if let Some(why) = self.restore_only_refusal(conn) {
+            return self.reject_write(conn, name, READ_ONLY.code, &why);
+        }
         if self.raft.driver.is_out_of_space() && !is_named_lock(name) {
             return self.reject_write(conn, name, FULL.code, &self.raft.no_space_message());
         }

@@ -124,6 +124,8 @@ pub struct Conn {
     pub was_isolated: bool,
     /// The client has asked for a short idle transaction timeout.
     pub has_short_idle_timeout: bool,
+    /// The client has said that it restores a backup.
+    pub is_restore: bool,
     /// The database that is being dumped.
     pub dumped: Option<Dump>,
     /// The open database.

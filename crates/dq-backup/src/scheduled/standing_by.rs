@@ -1,0 +1,173 @@
+//! What every node with backups does, whether it leads or not.
+//!
+//! It tells the node whose location it has, so that an empty cluster takes only a restore if that is another cluster's. And it
+//! takes the lead from a node that would make no backups.
+
+use std::sync::Arc;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
+use dq_client::Role;
+use dq_server::internals::BackupLocation;
+
+use super::{Context, Local, Owner, POLL_INTERVAL, Source, Writer};
+use crate::{Result, is_user_data};
+
+const SECOND: Duration = Duration::from_secs(1);
+
+/// How often the owner of a bucket is read. Requests cost money.
+const BUCKET_INTERVAL: Duration = Duration::from_secs(5);
+
+/// How often a leader that makes backups is asked again.
+const LEADER_INTERVAL: Duration = Duration::from_secs(60);
+
+/// How long a leader may lack backups, which a service starts a moment after its node. The time doubles while transfers follow
+/// each other, since this node may be unable to lead.
+const PATIENCE_MIN: Duration = Duration::from_secs(10);
+const PATIENCE_MAX: Duration = Duration::from_secs(320);
+
+/// A handle to the threads. Dropping it stops them.
+pub(crate) struct StandingBy {
+    _stop: Sender<()>,
+}
+
+#[derive(Clone)]
+struct Duties {
+    local: Arc<Local>,
+    context: Arc<Context>,
+    stop: Receiver<()>,
+}
+
+impl StandingBy {
+    pub(crate) fn start(local: &Arc<Local>, writer: &Writer) -> Result<StandingBy> {
+        let (_stop, stop) = bounded(0);
+        let (local, context) = (local.clone(), writer.context.clone());
+        local.report_location(BackupLocation::Unknown);
+        let duties = Duties {
+            local,
+            context,
+            stop,
+        };
+        let named = |name: &str| thread::Builder::new().name(name.to_owned());
+        let copy = duties.clone();
+        named("dq-backup-owner").spawn(move || copy.watch_owner())?;
+        named("dq-backup-lead").spawn(move || duties.watch_leader())?;
+        Ok(StandingBy { _stop })
+    }
+}
+
+impl Duties {
+    /// Waits, and returns whether to go on.
+    fn sleep(&self, duration: Duration) -> bool {
+        self.stop.recv_timeout(duration) == Err(RecvTimeoutError::Timeout)
+    }
+
+    /// Runs for as long as the answer can matter. Another cluster may yet claim the location of an empty one.
+    fn watch_owner(&self) {
+        let store = &*self.context.store;
+        let interval = store.local().map_or(BUCKET_INTERVAL, |_| SECOND);
+        let mut reported = BackupLocation::Unknown;
+        loop {
+            let location = match Owner::read(store) {
+                Ok(Some(owner)) => self.compare_with(&owner),
+                // An outage does not undo what has been read.
+                Err(_) if reported != BackupLocation::Unknown => Some(reported.clone()),
+                Ok(None) | Err(_) => Some(BackupLocation::NotForeign),
+            };
+            let Some(location) = location else { return };
+            if location != reported {
+                self.local.report_location(location.clone());
+                reported = location;
+            }
+            if (reported == BackupLocation::NotForeign && self.has_data()) || !self.sleep(interval)
+            {
+                return;
+            }
+        }
+    }
+
+    /// Waits until the node knows its own cluster. Returns `None` if it stops first.
+    fn compare_with(&self, owner: &Owner) -> Option<BackupLocation> {
+        let own = loop {
+            let has_leader = self
+                .local
+                .meter
+                .status()
+                .is_some_and(|it| it.leader.is_some());
+            if has_leader && let Ok(own) = self.local.owner() {
+                break own;
+            }
+            self.sleep(POLL_INTERVAL).then_some(())?;
+        };
+        let (store, name) = (&self.context.store, owner.name());
+        Some(match owner.check(&own) {
+            Ok(()) => BackupLocation::NotForeign,
+            Err(_) => BackupLocation::Foreign(format!(
+                "this new cluster takes only a restore, because its backup location {store} belongs to {name}: if that \
+                 one is lost, run `dq-server restore --latest --take-over`, or else give this one another location"
+            )),
+        })
+    }
+
+    fn has_data(&self) -> bool {
+        let state = self.local.meter.databases_with_status();
+        state.is_some_and(|(_, databases)| databases.iter().any(|(name, _)| is_user_data(name)))
+    }
+
+    fn watch_leader(&self) {
+        let (mut term, mut due, mut lacking_since) = (0, Instant::now(), None);
+        let (mut patience, mut last_transfer) = (PATIENCE_MIN, Instant::now());
+        while self.sleep(SECOND / 4) {
+            let status = self.local.meter.status().unwrap_or_default();
+            let Some((id, address)) = status.leader.filter(|(id, _)| *id != self.local.id) else {
+                lacking_since = None;
+                continue;
+            };
+            let now = Instant::now();
+            if std::mem::replace(&mut term, status.term) == status.term && now < due {
+                continue;
+            }
+            due = now + SECOND;
+            let lack = match self.what_leader_lacks(id, &address) {
+                Ok(Some(lack)) => lack,
+                Ok(None) => {
+                    (lacking_since, due) = (None, now + LEADER_INTERVAL);
+                    continue;
+                }
+                Err(_) => continue,
+            };
+            if now - last_transfer > 2 * PATIENCE_MAX {
+                patience = PATIENCE_MIN;
+            }
+            if now - *lacking_since.get_or_insert(now) >= patience && self.is_ready_to_lead() {
+                log::warn!("taking the lead from node {id}, which runs without {lack}");
+                if let Err(error) = self.local.pool.cluster().transfer(Some(self.local.id)) {
+                    log::warn!("cannot take the lead from node {id}: {error}");
+                }
+                (lacking_since, last_transfer) = (None, now);
+                patience = PATIENCE_MAX.min(2 * patience);
+            }
+        }
+    }
+
+    /// Returns the option without which the leader makes no backups. A writer adds no plaintext if another member has a key.
+    fn what_leader_lacks(&self, id: u64, address: &str) -> Result<Option<&'static str>> {
+        let local = &self.local;
+        Ok(match local.poll.ask_one(&local.pool, id, address)? {
+            Some(theirs) if !theirs.is_on() => Some("--backup-to"),
+            Some(theirs)
+                if theirs.recipients.is_empty() && !local.settings.recipients.is_empty() =>
+            {
+                Some("--backup-encrypt-to")
+            }
+            _ => None,
+        })
+    }
+
+    fn is_ready_to_lead(&self) -> bool {
+        let members = self.local.pool.cluster().members().unwrap_or_default();
+        let votes = (members.iter()).any(|it| it.id == self.local.id && it.role == Role::Voter);
+        votes && self.context.reporter.has_store() && self.sleep(Duration::ZERO)
+    }
+}
