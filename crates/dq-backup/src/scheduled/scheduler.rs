@@ -239,7 +239,7 @@ impl Scheduler {
         // A backup dated in the future, by a wrong clock, must not stall the schedule.
         if let Some((entry, made)) = newest.zip(made.filter(|made| *made <= now + every))
             && let Ok(wait) = (made + every).duration_since(now)
-            && self.has_the_recipients(&entry)?
+            && self.is_up_to_date(&entry)?
         {
             // Only now, since a backup that cannot be read must not stop the next one.
             is_intact?;
@@ -291,14 +291,15 @@ impl Scheduler {
         Ok(bytes.map(|bytes| Verified { base, end, bytes }))
     }
 
-    /// Returns whether a backup is encrypted as the settings ask. The old key may have been lost.
-    fn has_the_recipients(&self, entry: &Entry) -> Result<bool> {
-        let packing = self
-            .backup(entry)
-            .manifest()?
-            .map(|it| it.packing)
+    /// Returns whether a backup is encrypted as the settings ask, since the old key may have been lost. It also has to be
+    /// this owner's, because only its first backup sets those of earlier owners apart from a stranger's.
+    fn is_up_to_date(&self, entry: &Entry) -> Result<bool> {
+        let (context, manifest) = (&self.context, self.backup(entry).manifest()?);
+        let (packing, owner) = manifest
+            .map(|it| (it.packing, it.owner))
             .unwrap_or_default();
-        Ok(packing.recipients == self.context.settings.packing().recipients)
+        Ok(packing.recipients == context.settings.packing().recipients
+            && (owner.is_none() || owner == context.ownership.tenure()))
     }
 
     /// Returns the newest backup that has its files, and reports the time of the newest good one.

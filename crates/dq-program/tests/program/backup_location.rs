@@ -190,6 +190,7 @@ fn backup_of_a_stranger_is_passed_over_but_not_that_of_a_predecessor() {
         let mut server = node(location, "20ms");
         pool([&server], "app").run(CREATE);
         insert(&server, "app", count);
+        testutil::wait_for_log(TIMEOUT, &server, " is in ");
         server.stop().expect("it stops");
         (server, location.restore(None).expect("restored").1)
     };

@@ -52,12 +52,12 @@ impl Replica {
 
     pub(crate) fn last_state(&self, taken: Instant) -> LastState {
         let (driver, index) = (&self.raft.driver, self.databases.applied);
-        let leader = driver.leader().map(|(id, _)| id);
+        let leader = self.leadership.transfer.last_leader;
         LastState {
             index,
             databases: self.written_databases(),
             membership: self.known_cluster(),
-            other_leader: leader.filter(|id| *id != self.settings.id),
+            other_leader: Some(leader).filter(|id| ![0, self.settings.id].contains(id)),
             is_leader_current: driver.term_at(index) == Some(driver.term()),
             taken,
         }

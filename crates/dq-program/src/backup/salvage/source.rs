@@ -18,7 +18,7 @@ const FREE_PAGES: usize = 36;
 pub(super) const AUTO_VACUUM: usize = 52;
 
 /// How many pages decide the usable size if the header is damaged.
-const SAMPLED_PAGES: usize = 64;
+const SAMPLED_PAGES: usize = 32;
 
 /// SQLite reads no deeper tree.
 const DEPTH_MAX: u32 = 20;
@@ -93,10 +93,11 @@ impl Source {
             knows_free_pages: false,
         };
         let first = source.page(1)?;
+        let stated = PAGE_SIZE - usize::from(first[RESERVED_BYTES]);
         source.usable = if source.is_intact(1) {
-            PAGE_SIZE - usize::from(first[RESERVED_BYTES])
+            stated
         } else {
-            source.usable_of_intact_pages()?
+            source.usable_of_intact_pages(stated)?
         };
         if first.starts_with(MAGIC) {
             source.place_free_pages(&first)?;
@@ -111,7 +112,7 @@ impl Source {
     }
 
     /// Returns the usable size that the B-trees show, since SQLite fills each page from there downwards.
-    fn usable_of_intact_pages(&self) -> io::Result<usize> {
+    fn usable_of_intact_pages(&self, stated: usize) -> io::Result<usize> {
         let mut pages = Vec::new();
         for number in self.numbers().filter(|it| self.is_intact(*it)) {
             let node = self.node_as_found(number)?;
@@ -122,14 +123,20 @@ impl Source {
                 break;
             }
         }
-        let fits = |usable: &usize| {
-            let mut nodes = pages
+        // The size of a long cell depends on the guess, so a single page can fit a wrong one.
+        let fitting = |usable: usize| {
+            let nodes = pages
                 .iter()
-                .filter_map(|(number, page)| Node::parse(*number, &page[..*usable]));
-            nodes.any(|node| node.is_whole && node.end == *usable)
+                .filter_map(|(number, page)| Node::parse(*number, &page[..usable]));
+            nodes
+                .filter(|node| node.is_whole && node.end == usable)
+                .count()
         };
+        if !pages.is_empty() && fitting(stated) == pages.len() {
+            return Ok(stated);
+        }
         let sizes = PAGE_SIZE - usize::from(u8::MAX)..=PAGE_SIZE;
-        Ok(sizes.rev().find(fits).unwrap_or(PAGE_SIZE))
+        Ok(sizes.max_by_key(|it| fitting(*it)).unwrap_or(PAGE_SIZE))
     }
 
     fn place_free_pages(&mut self, first: &PageBytes) -> io::Result<()> {

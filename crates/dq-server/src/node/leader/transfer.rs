@@ -59,6 +59,8 @@ pub(crate) struct Transfer {
     pub(crate) deferred_until: Option<u64>,
     /// The last term that a leader has asked this node to start.
     pub(crate) offered_term: u64,
+    /// The leader that this node knew when it stopped, or 0.
+    pub(crate) last_leader: u64,
     /// This node reports the leader until this time, which is `u64::MAX` while it is a voter.
     votes_until: u64,
 }
@@ -317,7 +319,10 @@ impl Replica {
                     self.transfer_done(Err(error));
                 }
             }
-            AfterQuiesce::Stop => self.raft.driver.stop(),
+            AfterQuiesce::Stop => {
+                self.leadership.transfer.last_leader = self.raft.driver.leader_id();
+                self.raft.driver.stop();
+            }
         }
         self.raft.mark_due();
         next == AfterQuiesce::Stop
