@@ -30,6 +30,8 @@ pub(super) struct Held {
     /// The bytes as they have arrived. With one growing buffer, the allocator would keep much more memory than is charged.
     pieces: Vec<Piece>,
     share: Share,
+    /// No file had room, so the pieces have taken much memory.
+    is_large: bool,
 }
 
 enum Piece {
@@ -43,6 +45,7 @@ impl Held {
             spill: Spill::with_reserve("dq-proxy", FREE_MIN),
             pieces: Vec::new(),
             share: ROWS.share(),
+            is_large: false,
         }
     }
 
@@ -73,6 +76,7 @@ impl Held {
         match self.spill.append(bytes) {
             // With more, the kernel would soon end the proxy, and all its connections.
             Err(_) if self.share.grow(bytes.len(), *MEMORY / 4 * 3) => {
+                self.is_large = true;
                 Ok(Piece::Memory(bytes.into()))
             }
             stored => stored.map(Piece::File),
@@ -107,5 +111,15 @@ impl Held {
                 visit(&buffer)
             }
         })
+    }
+}
+
+impl Drop for Held {
+    fn drop(&mut self) {
+        // The allocator would keep the memory for this thread, while the budget gives it to another.
+        if self.is_large {
+            self.pieces.clear();
+            dq_vfs::trim_heap();
+        }
     }
 }
