@@ -134,9 +134,16 @@ impl Report {
                 return awaits_silent.then(|| address.clone());
             };
             let status = status?;
-            let is_new = status.last_index == 0 && self.member(status.report.id?).is_none();
+            let id = status.report.id.filter(|id| self.member(*id).is_none())?;
             let has_joined = || matches!(cluster.identity_at(address), Ok(Some(_)));
-            (is_new && !has_joined()).then(|| address.clone())
+            // It may have joined since the report was made. Otherwise it was removed, or belongs to another cluster.
+            let is_listed_now = || {
+                cluster
+                    .members()
+                    .is_ok_and(|all| all.iter().any(|it| it.id == id))
+            };
+            (status.last_index == 0 && !has_joined() || self.leader().is_some() && is_listed_now())
+                .then(|| address.clone())
         };
         self.findings.joining = ask_each(&others, if_joining)
             .into_iter()
