@@ -158,15 +158,36 @@ fn commits_continue_through_restarts_and_a_crash_of_the_leader() {
     assert_eq!(commits(&second.path("app.db")), 4 * 30);
 }
 
+/// Most builds of Python leave its tests out, unlike those that pyenv compiles.
+fn python_with_its_tests() -> Option<std::path::PathBuf> {
+    let own = testutil::python("test.test_sqlite3")?.get_program().into();
+    let pyenv = std::fs::read_dir(std::env::home_dir()?.join(".pyenv/versions"));
+    let others = pyenv
+        .into_iter()
+        .flatten()
+        .flatten()
+        .map(|it| it.path().join("bin/python"));
+    let found = std::iter::once(own).chain(others).find(|python| {
+        let import = std::process::Command::new(python)
+            .args(["-c", "import test.test_sqlite3"])
+            .output();
+        import.is_ok_and(|it| it.status.success())
+    });
+    if found.is_none() {
+        dq_blackbox::servers::skip("neither DQ_PYTHON nor a Python of pyenv has test.test_sqlite3");
+    }
+    found
+}
+
 #[test]
 #[ignore = "needs root, FUSE and CPython's tests"]
 fn cpython_tests_pass_as_in_a_plain_directory() {
-    let python = or_return!(testutil::python("test.test_sqlite3"));
+    let python = or_return!(python_with_its_tests());
     let server = or_return!(node());
     // The tests create their files in the working directory and in TMPDIR. The last line counts the skipped ones.
     let script = format!(
         "TMPDIR=$PWD '{}' -m unittest test.test_sqlite3 2>&1",
-        python.get_program().display()
+        python.display()
     );
     let expected = shell(TempDir::new().expect("a directory").path(), &script);
     let found = Machine::with_volume("app", [&server]).run(&[LONG_LEASE], &script);
