@@ -116,6 +116,14 @@ def dependency(box: Sandbox) -> None:
     box.sql("CREATE TABLE note (text TEXT)", "shop-dq")
     wait_for("there is a backup", lambda: "complete" in box.run("kubectl exec shop-dq-0 -- dq-server list-backups /backup"))
 
+    # Helm does not wait for this Job, and removes it with the release.
+    values |= {"fullnameOverride": "copy-dq", "replicas": 1, "backup": {}, "restore": {"enabled": True, "from": "dq-backups/shop"}}
+    box.run("helm install copy ./shop --set replicaCount=0 --values -", json.dumps({"dq": values}))
+    box.run("kubectl wait job/copy-dq-restore --for=condition=Complete --timeout 4m")
+    assert box.sql("SELECT count(*) FROM note", "copy-dq") == ["0"]
+    box.run("helm uninstall copy --wait")
+    assert not box.run("kubectl get jobs -o name")
+
 
 def certificates(box: Sandbox) -> None:
     """TLS from a Secret, which is renewed under load."""

@@ -252,6 +252,7 @@ fn values_that_cannot_work_are_refused_with_the_reason() {
         restore.enabled=true: no location
         backup.encryptTo={key}: no location
         restore.from=s3://a/b: set restore.enabled
+        restore.enabled=true,backup.claimName=a,env[0].name=DQ_BACKUP_TO,env[0].value=/b: instead of that variable
         restore.enabled=true,restore.from=/backup: from
         restore.enabled=true,restore.from=a/b/,backup.claimName=a,backup.directory=b: another location
         restore.enabled=true,restore.from=a,backup.claimName=a: another location

@@ -104,7 +104,7 @@ impl BackupBuilder {
     }
 
     /// Sets how many good full backups are kept, with the changes since the oldest. Default: 7, or more if an earlier writer
-    /// of the location was told to keep more.
+    /// of the location has kept more.
     pub fn keep(mut self, count: u32) -> Self {
         self.retention.keep = Some(count);
         self

@@ -66,7 +66,8 @@ backup:
   # A Secret whose keys become variables, such as AWS_REGION, AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
   secretName: ""
   every: 1d
-  keep: 7
+  # Default: 7, or more if an earlier release has kept more in this location.
+  keep: null
   # With "off", only full backups are made.
   changesEvery: 1s
   compress: false

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use super::{Position, Run, Time, tick};
 use crate::files::UNFINISHED;
 use crate::store::{Response, Store, in_parallel, join};
+use crate::strangers::Recorded;
 
 const CHANGES: &str = "changes";
 const HASHES: &str = "hashes";
@@ -105,7 +106,7 @@ impl Run {
     }
 }
 
-/// The runs of a store, in ascending order.
+/// The runs of a store, in ascending order, without those that are recorded as a stranger's.
 pub(crate) struct Runs(pub(crate) Vec<Run>);
 
 impl Runs {
@@ -113,7 +114,16 @@ impl Runs {
         let items = store.list(CHANGES, None)?;
         let mut runs: Vec<_> = items.iter().filter_map(|it| Run::parse(&it.name)).collect();
         runs.sort();
-        Ok(Runs(runs))
+        let mut runs = Runs(runs);
+        if runs.has_several_streams() {
+            let foreign = Recorded::read(store)?;
+            runs.0.retain(|run| !foreign.has_stream(run.stream));
+        }
+        Ok(runs)
+    }
+
+    pub(crate) fn has_several_streams(&self) -> bool {
+        self.0.iter().any(|run| run.stream != self.0[0].stream)
     }
 
     pub(crate) fn highest(&self) -> Option<Run> {
@@ -136,7 +146,7 @@ impl Runs {
     }
 
     /// Returns a run and its ancestors, each with the last number that leads to tick `last` of that run.
-    fn chain(&self, run: Run, last: u64) -> impl Iterator<Item = (Run, u64)> {
+    pub(crate) fn chain(&self, run: Run, last: u64) -> impl Iterator<Item = (Run, u64)> {
         std::iter::successors(Some((run, last)), |(child, _)| {
             let parent = self.0.iter().rfind(|run| run.is_parent_of(child))?;
             Some((*parent, child.first - 1))

@@ -35,9 +35,9 @@ impl Others {
         Ok(keep)
     }
 
-    /// Returns whether a member is known to make no backups.
-    pub(super) fn lacks_backups(&self, id: u64) -> bool {
-        matches!(self.0.get(&id), Some(Some(settings)) if !settings.is_on())
+    /// Returns whether a member is known to back up no changes.
+    pub(super) fn ignores_changes(&self, id: u64) -> bool {
+        matches!(self.0.get(&id), Some(Some(settings)) if settings.changes_every_ms == 0)
     }
 
     /// Fails if a member encrypts its backups.

@@ -4,7 +4,7 @@
 //!   IDENTITY IDENTITY      twice, or `-` for a cluster that has none
 //!   ID ADDRESS             one line per member at the last backup
 //!   claim RANDOM [NAME]    absent if an earlier release wrote the file
-//!   every_ms=NUMBER        the retention, as far as a writer has been given it
+//!   every_ms=NUMBER        the retention, also absent then
 //!   keep=NUMBER
 //! ```
 //!

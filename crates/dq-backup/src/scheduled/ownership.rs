@@ -16,6 +16,8 @@ use crate::continuous::runs::Runs;
 use crate::continuous::time::Time;
 use crate::manifest::Manifest;
 use crate::store::{Response, State, Store, Unavailable, random};
+use crate::stored::Stored;
+use crate::strangers::{self, Recorded};
 use crate::{Result, is_user_data, lock};
 
 /// The table of the claims under which the cluster was refused.
@@ -94,18 +96,24 @@ impl Ownership {
             let id = format!("{:016x}", random());
             let witnesses = self.witnesses(&id, known)?;
             let claimed = self.state_ahead(&witnesses).and_then(|inherited| {
-                (own.claim, own.retention) = (Claim { id, inherited }, self.given);
+                (own.claim, own.retention) = (
+                    Claim { id, inherited },
+                    self.given.after(Retention::default()),
+                );
                 Ok(own.write(store)?)
             });
             claimed.inspect_err(|_| self.record_witness(known))?;
             self.accept(&own.claim, &witnesses, known);
+            if let Err(error) = self.end_restore_only() {
+                log::debug!("cannot check for an unfinished restore: {error}");
+            }
             *lock(&self.claimant) = Some(own);
             return Ok(());
         };
         before.check(&own)?;
         self.check_log(&before, known)?;
         (own.cluster, own.claim) = (own.cluster.or(before.cluster), before.claim.clone());
-        own.retention = self.given.or(before.retention);
+        own.retention = self.given.after(before.retention);
         // A locked bucket refuses this, but the old file still matches.
         if own != before
             && let Err(error) = own.write(store)
@@ -148,7 +156,7 @@ impl Ownership {
     /// Returns the retention of the store.
     pub(super) fn retention(&self) -> Response<Retention> {
         let recorded = Owner::read(&*self.store)?.map(|it| it.retention);
-        Ok(self.given.or(recorded.unwrap_or_default()))
+        Ok(self.given.after(recorded.unwrap_or_default()))
     }
 
     fn read_owner(&self, known: &mut Known) -> Response<Option<Owner>> {
@@ -186,6 +194,7 @@ impl Ownership {
             return Ok(());
         }
         if known.refused.as_ref() != Some(&claim.id) && !self.was_refused(claim)? {
+            self.record_strangers(owner)?;
             let witnesses = self.witnesses(&claim.id, known)?;
             let ahead = self.state_ahead(&witnesses)?;
             if ahead.is_none() || ahead == claim.inherited {
@@ -200,6 +209,35 @@ impl Ownership {
             }
         }
         gone_back()
+    }
+
+    /// Keeps a stranger's states from counting as later ones of this cluster.
+    fn record_strangers(&self, owner: &Owner) -> Response<()> {
+        let (store, mut backups) = (&self.store, self.store.backups()?);
+        backups.retain(|it| it.state != State::Unfinished);
+        let origin = backups
+            .last()
+            .and_then(|it| Stored::of(store, &it.name()).origin().ok());
+        let is_other = origin.is_some_and(|it| it.owner.is_some() && it.owner != owner.tenure());
+        // This reads all manifests, so only if there is a reason.
+        if (is_other || Runs::list(&**store)?.has_several_streams())
+            && let Err(error) = strangers::record(store)
+        {
+            log::warn!("cannot record which backups are another cluster's: {error}");
+        }
+        Ok(())
+    }
+
+    /// Lets applications in for good if a restore was given up, now that the cluster has a location of its own.
+    fn end_restore_only(&self) -> Result<()> {
+        let rows = self
+            .source
+            .records("restore", "CAST(keeps_others_out AS TEXT)")?;
+        if rows.iter().any(|it| it == "1") {
+            let sql = "UPDATE restore SET keeps_others_out = FALSE";
+            self.source.leases()?.execute(sql, ())?;
+        }
+        Ok(())
     }
 
     /// Returns the witnesses that the store with this claim has yet to be compared with.
@@ -295,6 +333,11 @@ pub(super) fn latest(store: &dyn Store) -> Response<Option<Latest>> {
         };
         if manifest.changes.is_some() {
             break;
+        }
+        if let Some(tenure) = &manifest.owner
+            && Recorded::read(store)?.has_tenure(tenure)
+        {
+            continue;
         }
         return Ok(manifest.index.map(|index| Latest {
             name: entry.name(),

@@ -32,6 +32,7 @@ struct State {
     /// The run that is known to follow a full backup without a hole. Only its ticks count.
     restorable: Option<Run>,
     stored: Option<Position>,
+    has_asked_for_id: bool,
 }
 
 impl Reporter {
@@ -41,7 +42,7 @@ impl Reporter {
     }
 
     pub(super) fn set_store(&self, id: Option<String>) {
-        self.update(|state| state.progress.store = id);
+        self.update(|state| (state.progress.store, state.has_asked_for_id) = (id, true));
     }
 
     pub(super) fn set_last_good(&self, time: Option<SystemTime>) {
@@ -107,9 +108,10 @@ impl Reporter {
         lock(&self.state).stored
     }
 
-    /// Returns whether the store has responded to the last request for its id.
-    pub(super) fn has_store(&self) -> bool {
-        lock(&self.state).progress.store.is_some()
+    /// Returns whether no request to the store has ended yet.
+    pub(super) fn has_no_news(&self) -> bool {
+        let state = lock(&self.state);
+        !state.has_asked_for_id && state.progress.failure.is_none() && state.stored.is_none()
     }
 
     pub(super) fn is_restorable(&self) -> bool {

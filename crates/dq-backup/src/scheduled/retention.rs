@@ -32,11 +32,13 @@ impl Retention {
         self.keep.unwrap_or(7)
     }
 
-    /// Takes the options that were not given from an earlier writer's.
-    pub(super) fn or(self, earlier: Retention) -> Retention {
-        Retention {
-            every: self.every.or(earlier.every),
-            keep: self.keep.or(earlier.keep),
+    /// Returns the retention of a store that has recorded one, once a writer with these options uses it. Only `keep` shortens it.
+    pub(super) fn after(self, recorded: Retention) -> Retention {
+        let period = |it: Retention| it.every().saturating_mul(it.keep());
+        match (self.keep, recorded.keep) {
+            (Some(keep), _) => Retention::of(self.every.unwrap_or(recorded.every()), keep),
+            (None, Some(_)) if period(recorded) >= period(self) => recorded,
+            (None, keep) => Retention::of(self.every(), self.keep().max(keep.unwrap_or(0))),
         }
     }
 
@@ -238,6 +240,27 @@ mod tests {
             });
             let found = oldest_needed(&backups.collect::<Vec<_>>(), Duration::from_secs(36_000), 2);
             assert_eq!(found, Some(at(oldest)), "{list:?}");
+        }
+    }
+
+    #[test]
+    fn only_the_number_to_keep_shortens_a_recorded_retention() {
+        let retention = |(hours, keep): (Option<u64>, Option<u32>)| Retention {
+            every: hours.map(Duration::from_hours),
+            keep,
+        };
+        // What was recorded, what a writer was given, and how many backups it keeps.
+        for (recorded, given, count) in [
+            ((None, None), (Some(1), None), 7),
+            ((Some(24), Some(7)), (Some(1), None), 168),
+            ((Some(24), Some(30)), (None, None), 30),
+            ((Some(1), Some(100)), (None, None), 100),
+            ((Some(168), Some(7)), (None, Some(2)), 14),
+            ((Some(24), Some(30)), (Some(1), Some(3)), 3),
+        ] {
+            let (recorded, given) = (retention(recorded), retention(given));
+            let kept = given.after(recorded).count(given.every());
+            assert_eq!(kept, count, "{recorded:?} {given:?}");
         }
     }
 

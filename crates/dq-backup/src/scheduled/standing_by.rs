@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use dq_client::Role;
 use dq_server::internals::BackupLocation;
+use dq_wire::BackupSettings;
 
 use super::{Context, Local, Owner, POLL_INTERVAL, Source, Writer};
 use crate::{Result, is_user_data};
@@ -20,7 +21,10 @@ const SECOND: Duration = Duration::from_secs(1);
 const BUCKET_INTERVAL: Duration = Duration::from_secs(5);
 
 /// How often a leader that makes backups is asked again.
-const LEADER_INTERVAL: Duration = Duration::from_secs(60);
+const LEADER_INTERVAL: Duration = Duration::from_secs(15);
+
+/// For how long the first request to the location may hang, as on a lost NFS server, before that counts as a failure.
+const SILENCE_MAX: Duration = Duration::from_secs(60);
 
 /// How long a leader may lack backups, which a service starts a moment after its node. The time doubles while transfers follow
 /// each other, since this node may be unable to lead.
@@ -118,7 +122,13 @@ impl Duties {
     fn watch_leader(&self) {
         let (mut term, mut due, mut lacking_since) = (0, Instant::now(), None);
         let (mut patience, mut last_transfer) = (PATIENCE_MIN, Instant::now());
+        let began = Instant::now();
         while self.sleep(SECOND / 4) {
+            if began.elapsed() > SILENCE_MAX && self.context.reporter.has_no_news() {
+                let why = format!("{} does not respond", self.context.store);
+                log::error!("cannot back up: {why}");
+                self.context.reporter.backup_failed(why);
+            }
             let status = self.local.meter.status().unwrap_or_default();
             let Some((id, address)) = status.leader.filter(|(id, _)| *id != self.local.id) else {
                 lacking_since = None;
@@ -141,7 +151,7 @@ impl Duties {
                 patience = PATIENCE_MIN;
             }
             if now - *lacking_since.get_or_insert(now) >= patience && self.is_ready_to_lead() {
-                log::warn!("taking the lead from node {id}, which runs without {lack}");
+                log::warn!("taking the lead from node {id}, which {lack}");
                 if let Err(error) = self.local.pool.cluster().transfer(Some(self.local.id)) {
                     log::warn!("cannot take the lead from node {id}: {error}");
                 }
@@ -151,23 +161,37 @@ impl Duties {
         }
     }
 
-    /// Returns the option without which the leader makes no backups. A writer adds no plaintext if another member has a key.
+    /// Returns what keeps the leader from making this node's backups. The order of the checks keeps two nodes from taking the
+    /// lead from each other.
     fn what_leader_lacks(&self, id: u64, address: &str) -> Result<Option<&'static str>> {
         let local = &self.local;
-        Ok(match local.poll.ask_one(&local.pool, id, address)? {
-            Some(theirs) if !theirs.is_on() => Some("--backup-to"),
-            Some(theirs)
-                if theirs.recipients.is_empty() && !local.settings.recipients.is_empty() =>
-            {
-                Some("--backup-encrypt-to")
-            }
-            _ => None,
-        })
+        let Some(theirs) = local.poll.ask_one(&local.pool, id, address)? else {
+            return Ok(None);
+        };
+        let abilities = |it: &BackupSettings, has_store| {
+            [
+                it.is_on(),
+                !it.recipients.is_empty(),
+                has_store,
+                it.changes_every_ms > 0,
+            ]
+        };
+        let lacks = [
+            "runs without --backup-to",
+            "runs without --backup-encrypt-to",
+            "cannot read its backup location",
+            "makes only full backups",
+        ];
+        let both = abilities(&local.settings, true)
+            .into_iter()
+            .zip(abilities(&theirs, theirs.store.is_some()));
+        let difference = both.zip(lacks).find(|((own, theirs), _)| own != theirs);
+        Ok(difference.and_then(|((own, _), lack)| own.then_some(lack)))
     }
 
     fn is_ready_to_lead(&self) -> bool {
         let members = self.local.pool.cluster().members().unwrap_or_default();
         let votes = (members.iter()).any(|it| it.id == self.local.id && it.role == Role::Voter);
-        votes && self.context.reporter.has_store() && self.sleep(Duration::ZERO)
+        votes && matches!(self.context.store.id(), Ok(Some(_))) && self.sleep(Duration::ZERO)
     }
 }

@@ -73,14 +73,19 @@ impl Writer {
         sample.versions.retain(|name, _| is_user_data(name));
         let is_empty = sample.versions.is_empty();
         let closed = ticker.close(sample);
-        let is_stored = ticker.drain() && closed.is_some_and(|run| context.reporter.has_base(run));
+        ticker.drain();
+        // The queue is also empty after its ticks were given up.
+        let reporter = &context.reporter;
+        let is_stored = closed
+            .is_some_and(|it| reporter.last_stored() == Some(it) && reporter.has_base(it.run));
         let has_successor =
-            (state.other_leader).is_some_and(|id| !stopped.others.lacks_backups(id));
+            (state.other_leader).is_some_and(|id| !stopped.others.ignores_changes(id));
         if is_stored || (is_empty && closed.is_none()) || (has_successor && state.is_leader_current)
         {
             return Ok(());
         }
         let patience = PATIENCE * u32::from(has_successor || !led);
+        let may_lag = state.other_leader.is_some() && state.has_unapplied_entries;
         let source = Arc::new(stopped);
         let last = Arc::new(Context {
             reporter: Reporter::new(source.clone()),
@@ -109,6 +114,9 @@ impl Writer {
             Err(why) if has_successor => {
                 log::warn!("leaving the last changes to the next leader: {why}");
                 Ok(())
+            }
+            Ok(()) if may_lag && !has_successor => {
+                bail!("its leader stores no changes, and may have committed further ones")
             }
             stored => Ok(stored?),
         }

@@ -17,6 +17,7 @@ use crate::continuous::Position;
 use crate::continuous::runs::Runs;
 use crate::continuous::ticker::HEARTBEAT;
 use crate::store::{Store, random};
+use crate::strangers;
 
 /// How long a store that has just changed is watched, and how late an idle writer's tick may be.
 const WATCH: Duration = Duration::from_secs(5);
@@ -67,6 +68,8 @@ impl TakeOver {
     /// The store has changed since the check, or cannot be written.
     pub fn complete(self, cluster: &Cluster<'_>) -> Result<()> {
         self.check_unchanged()?;
+        // Under the new claim, they would pass for earlier owners.
+        strangers::record(&self.store)?;
         let mut own = describe(cluster)?;
         // The new cluster's log is shorter than the one that the stored states came from.
         own.claim = Claim {

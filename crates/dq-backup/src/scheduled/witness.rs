@@ -10,6 +10,7 @@ use dq_server::internals::TermStart;
 use super::Source;
 use super::ownership::Latest;
 use crate::Result;
+use crate::continuous::runs::Runs;
 use crate::continuous::time::Time;
 use crate::store::{Response, Store};
 
@@ -71,13 +72,24 @@ impl Witness {
             // A backup's name is rounded down.
             return Ok(latest.time.millis() + 1000 <= self.time);
         };
-        let ticks = (end.run).ticks(store, end.number.saturating_sub(TICKS_MAX)..=end.number)?;
-        let mut before = ticks
-            .iter()
-            .filter(|it| it.position.time.millis() < self.time);
+        let (runs, first) = (Runs::list(store)?, end.number.saturating_sub(TICKS_MAX));
+        let mut ahead = 0;
+        for (run, last) in runs
+            .chain(end.run, end.number)
+            .take_while(|(_, last)| *last >= first)
+        {
+            let ticks = run
+                .ticks(store, first..=last)?
+                .into_iter()
+                .map(|it| it.position);
+            ahead += ticks
+                .filter(|it| it.index > self.index && it.time.millis() < self.time)
+                .count();
+            if run.index <= self.index {
+                break;
+            }
+        }
         // A former leader takes the last tick of its run in its successor's term.
-        Ok(before
-            .nth_back(1)
-            .is_some_and(|it| it.position.index > self.index))
+        Ok(ahead > 1)
     }
 }

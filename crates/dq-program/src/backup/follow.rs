@@ -38,7 +38,7 @@ pub(super) struct Follow {
     #[arg(long, value_name = "DURATION", requires = "follow", value_parser = interval)]
     every: Option<Duration>,
     /// Number of good full backups to keep, with the changes since the oldest. Default: 7, or more if an earlier writer
-    /// of the location was told to keep more.
+    /// of the location has kept more.
     #[arg(long, value_name = "NUMBER", requires = "follow", value_parser = value_parser!(u32).range(1..))]
     keep: Option<u32>,
     /// How often to back up what has changed.

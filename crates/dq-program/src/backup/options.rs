@@ -21,7 +21,7 @@ pub(crate) struct Schedule {
     #[arg(long, value_name = "DURATION", requires = "backup_to", value_parser = interval)]
     backup_every: Option<Duration>,
     /// Number of good full backups to keep, with the changes since the oldest. Default: 7, or more if an earlier writer
-    /// of the location was told to keep more.
+    /// of the location has kept more.
     #[arg(long, value_name = "NUMBER", requires = "backup_to", value_parser = clap::value_parser!(u32).range(1..))]
     backup_keep: Option<u32>,
     /// How often to back up what has changed. With `off`, only full backups are made, and `dq-server restore --at`

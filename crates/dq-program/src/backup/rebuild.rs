@@ -5,10 +5,10 @@
 
 use dq_backup::internals::{Files, Time, is_user_data};
 use dq_client::{Cluster, Pool};
-use dq_wire::codes::AUTH;
+use dq_wire::codes::{AUTH, READONLY};
 use dq_wire::{lease, restore};
 
-use super::restore::has_schema;
+use super::restore::{connect, has_schema};
 use crate::Result;
 use crate::connect::Target;
 
@@ -22,7 +22,7 @@ pub(super) struct Record {
 
 pub(super) struct Rebuild {
     leases: Pool,
-    /// Describes this restore, if it loads all databases of a location.
+    /// Describes this restore, if it loads all databases of a location. Any other one is never taken for a repeat.
     request: Option<String>,
     /// The record of the same request, if some of its databases still have data.
     earlier: Option<Record>,
@@ -71,16 +71,29 @@ impl Rebuild {
     }
 
     /// Records that these databases are about to be loaded.
-    pub(super) fn begin(&mut self, time: Time, files: &Files) -> Result<()> {
-        let Some(request) = self.request.as_ref().filter(|_| self.is_new) else {
+    pub(super) fn begin(
+        &mut self,
+        target: &Target,
+        time: Option<Time>,
+        files: &Files,
+    ) -> Result<()> {
+        let Some((first, _)) = files.first().filter(|_| self.is_new) else {
             return Ok(());
         };
-        let databases = Vec::from_iter(files.iter().map(|(name, _)| &name[..])).join(&0);
-        let replace = "REPLACE INTO restore VALUES (1, ?, ?, ?, FALSE)";
-        let recorded = (self.leases.execute(restore::CREATE, ())).and_then(|_| {
-            self.leases
-                .execute(replace, (request, time.to_string(), databases))
-        });
+        let probe = connect(target, first)?.execute_batch("BEGIN IMMEDIATE; ROLLBACK");
+        let keeps_others_out = probe.is_err_and(|it| it.sqlite_code() == Some(READONLY));
+        if self.request.is_none() && !keeps_others_out {
+            return Ok(());
+        }
+        let row = (
+            self.request.clone().unwrap_or_default(),
+            time.map(|it| it.to_string()).unwrap_or_default(),
+            Vec::from_iter(files.iter().map(|(name, _)| &name[..])).join(&0),
+            keeps_others_out,
+        );
+        let replace = "REPLACE INTO restore VALUES (1, ?, ?, ?, FALSE, ?)";
+        let recorded = (self.leases.execute(restore::CREATE, ()))
+            .and_then(|_| self.leases.execute(replace, row));
         match recorded {
             // The certificate need not cover more than the databases of the backup.
             Err(error) if error.sqlite_code() == Some(AUTH) => {}
@@ -92,7 +105,7 @@ impl Rebuild {
     /// Records that the restore has ended. It also ends another one that the operator has given up.
     pub(super) fn finish(self) -> Result<()> {
         let sql = match (self.has_begun, self.is_unfinished) {
-            (true, _) => "UPDATE restore SET is_complete = TRUE",
+            (true, _) => "UPDATE restore SET is_complete = TRUE, keeps_others_out = FALSE",
             (false, true) => "DELETE FROM restore",
             (false, false) => return Ok(()),
         };

@@ -153,8 +153,8 @@ impl Restore {
             Some(directory) => write_directory(&fetched, &checked, directory)?,
             None => {
                 let missing = to_load(&self.target, checked, options)?;
-                if let Some((rebuild, time)) = rebuild.as_mut().zip(fetched.time) {
-                    rebuild.begin(time, &fetched.files)?;
+                if let Some(rebuild) = &mut rebuild {
+                    rebuild.begin(&self.target, fetched.time, &fetched.files)?;
                 }
                 load_all(&self.target, &missing, options)?;
             }
@@ -180,7 +180,9 @@ impl Restore {
             Some(time) => Some(time.to_string()),
             None => self.choice.latest.then(|| "latest".to_owned()),
         };
-        let (location, take_over) = (location.trim_end_matches('/'), self.take_over);
+        // A URL is no path.
+        let path = std::fs::canonicalize(location).unwrap_or(location.trim_end_matches('/').into());
+        let (location, take_over) = (path.display(), self.take_over);
         let request = state.filter(|_| self.database.is_empty());
         let request = request.map(|state| format!("{location} {state} take-over={take_over}"));
         // Any lasting problem with the cluster also fails the load, which explains it.

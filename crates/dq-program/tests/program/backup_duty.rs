@@ -51,6 +51,43 @@ fn voter_with_backups_takes_the_lead_from_one_without() {
 }
 
 #[test]
+fn voter_takes_the_lead_from_one_whose_backups_lack_something() {
+    for (directory, changes_every, lack) in [
+        ("missing", "1s", "cannot read"),
+        ("", "off", "only full backups"),
+    ] {
+        let dir = tempfile::tempdir().expect("a directory");
+        let location = Location::directory(dir.path());
+        let own = dir.path().join(directory).display().to_string();
+        let first =
+            Options::quick(1).with(&["--backup-to", &own, "--backup-changes-every", changes_every]);
+        let servers = [first, location.options(Options::quick(2), "1s")]
+            .map(|it| testutil::start(Kind::Dq, it.latency_ms(100)));
+        testutil::add_voters(&testutil::cluster(&servers[..1]), &servers[1..]);
+        pool(&servers, "app").run(CREATE);
+        wait_for_log(TIMEOUT, &servers[1], lack);
+        pool(&servers, "app").run_until_done(&format!("BEGIN; DELETE FROM t; {INSERT}; COMMIT"));
+        wait_for_rows(&location, 1);
+    }
+}
+
+#[test]
+fn node_whose_changes_were_given_up_does_not_stop_cleanly() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let location = Location::directory(&dir.path().join("backups"));
+    let mut server = testutil::start(Kind::Dq, location.options(Options::quick(1), "20ms"));
+    pool([&server], "app").run(CREATE);
+    wait_for_log(TIMEOUT, &server, ", written in ");
+    let away = dir.path().join("away");
+    fs::rename(&location.path, &away).expect("moved");
+    pool([&server], "app").run(INSERT);
+    wait_for_log(TIMEOUT, &server, "cannot back up changes");
+    fs::write(away.join("dq-cluster"), "-\n9 another:9000\n").expect("written");
+    fs::rename(&away, &location.path).expect("moved");
+    server.stop().expect_err("its changes are not stored");
+}
+
+#[test]
 fn follower_stores_what_a_leader_without_backups_has_committed() {
     let dir = tempfile::tempdir().expect("a directory");
     let location = Location::directory(dir.path());

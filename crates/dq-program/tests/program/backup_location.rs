@@ -77,7 +77,7 @@ fn interrupt(server: &Server) {
 fn empty_cluster_with_another_ones_location_takes_only_a_restore() {
     let (dir, location) = location();
     let owner = lose_cluster(&location);
-    let new = node(&location, "20ms");
+    let mut new = node(&location, "20ms");
     let refused = testutil::fails_with(READONLY, pool([&new], "app").execute(CREATE, ()));
     assert_contains!(
         refused.to_string(),
@@ -105,6 +105,10 @@ fn empty_cluster_with_another_ones_location_takes_only_a_restore() {
     restore(&location, &new, &["--take-over"]).fails_with("database is locked");
     blocker.execute_batch("ROLLBACK").expect("rolled back");
     testutil::fails_with(READONLY, pool([&new], "other").execute(CREATE, ()));
+    drop(blocker);
+    new.kill().expect("killed");
+    lead_again(&mut new);
+    testutil::fails_with(READONLY, pool([&new], "other").execute(CREATE, ()));
     let repeated = restore(&location, &new, &["--take-over"]).succeeds();
     assert_contains!(
         repeated,
@@ -115,6 +119,35 @@ fn empty_cluster_with_another_ones_location_takes_only_a_restore() {
     wait_for_rows(&location, 3);
     restore(&location, &new, &["--take-over"]).succeeds_with("nothing was changed");
     assert_eq!(rows(&new, "app"), 3);
+}
+
+#[test]
+fn restore_by_name_keeps_applications_out_until_it_is_given_up() {
+    let (_dir, location) = location();
+    lose_cluster(&location);
+    let (mut new, root) = (node(&location, "20ms"), Path::new(&location.path));
+    let mut blocker = pool([&new], "other").get().expect("a connection");
+    for sql in [dq_wire::restore::MARKER, "BEGIN IMMEDIATE"] {
+        blocker.execute_batch(sql).expect("it passes for a restore");
+    }
+    dq_server(["restore", "--server", new.address()])
+        .arg(root.join(&location.full_backups()[0]))
+        .fails_with("database is locked");
+    blocker.execute_batch("ROLLBACK").expect("rolled back");
+    testutil::fails_with(READONLY, pool([&new], "other").execute(CREATE, ()));
+
+    let owner = fs::read(root.join("dq-cluster")).expect("it is there");
+    fs::remove_file(root.join("dq-cluster")).expect("removed");
+    testutil::wait_for_log(TIMEOUT, &new, ", written in ");
+    new.kill().expect("killed");
+    fs::write(root.join("dq-cluster"), owner).expect("written");
+    lead_again(&mut new);
+    wait_until(
+        TIMEOUT,
+        || status(&new),
+        |it| it.1.contains("another cluster"),
+    );
+    insert(&new, "app", 1);
 }
 
 #[test]
@@ -190,14 +223,19 @@ fn backup_of_a_stranger_is_passed_over_but_not_that_of_a_predecessor() {
         let mut server = node(location, "20ms");
         pool([&server], "app").run(CREATE);
         insert(&server, "app", count);
-        testutil::wait_for_log(TIMEOUT, &server, " is in ");
+        testutil::wait_for_log(TIMEOUT, &server, ", written in ");
         server.stop().expect("it stops");
         (server, location.restore(None).expect("restored").1)
     };
     let (_, before) = fill(&location, 1);
     fs::remove_file(Path::new(&location.path).join("dq-cluster")).expect("removed");
     let (mut owner, _) = fill(&location, 2);
-    fill(&elsewhere, 9);
+    // Its log is the longer one, and its run the higher.
+    let (mut stranger, _) = fill(&elsewhere, 90);
+    for _ in 0..3 {
+        lead_again(&mut stranger);
+        stranger.stop().expect("it stops");
+    }
     let backup = Path::new(&elsewhere.path).join(&elsewhere.full_backups()[0]);
     let copy = Path::new(&location.path).join("2090-01-01T00-00-00Z");
     fs::rename(backup, &copy).expect("moved");
@@ -222,6 +260,14 @@ fn backup_of_a_stranger_is_passed_over_but_not_that_of_a_predecessor() {
     insert(&owner, "app", 1);
     wait_for_rows(&location, 3);
     assert!(copy.exists());
+
+    // The next owner knows it too.
+    owner.stop().expect("it stops");
+    fs::remove_file(Path::new(&location.path).join("dq-cluster")).expect("removed");
+    assert_eq!(latest(&location), Ok(3));
+    location
+        .command(&["list-backups"])
+        .succeeds_with(" foreign ");
 }
 
 #[test]
@@ -237,7 +283,7 @@ fn plaintext_among_encrypted_backups_is_refused() {
     let options = options.with(&["--backup-encrypt-to", &key.to_public().to_string()]);
     let server = testutil::start(Kind::Dq, options);
     pool([&server], "app").run(CREATE);
-    testutil::wait_for_log(TIMEOUT, &server, " is in ");
+    testutil::wait_for_log(TIMEOUT, &server, ", written in ");
     dq_server(["backup", "--server", server.address()])
         .arg(Path::new(&location.path).join("2090-01-01T00-00-00Z"))
         .succeeds();
@@ -262,7 +308,13 @@ fn old_image_is_refused_although_its_log_has_grown_meanwhile() {
             insert(&server, "app", 3);
             wait_for_rows(&location, 3 * count);
         }
-        server.stop().expect("it stops");
+        // The last run is a short one.
+        server.kill().expect("killed");
+        let runs = || directory::names(&Path::new(&location.path).join("changes")).len();
+        let before = runs();
+        lead_again(&mut server);
+        wait_for(TIMEOUT, "a run", || runs() > before);
+        server.kill().expect("killed");
 
         directory::restore(&server.data_dir(), &image);
         let away = dir.path().join("away");

@@ -561,7 +561,12 @@ fn each_symptom_in_the_manual_has_a_way_out() {
             parent_dir: (id == 3).then(|| disk.path().to_owned()),
             ..Options::with_roles(id).tls(&issue(id, Flaw::None))
         };
-        let options = options.with(&["--backup-every", "1s", "--backup-to", backups]);
+        let options = options.with(&[
+            "--backup-every=1s",
+            "--backup-changes-every=off",
+            "--backup-to",
+            backups,
+        ]);
         start(Kind::Dq, options.with(join))
     };
     let first = node(1, &[]);

@@ -21,6 +21,8 @@ pub struct TermStart {
 pub struct LastState {
     /// The applied log index.
     pub index: u64,
+    /// The log has later entries, which the leader may have acknowledged.
+    pub has_unapplied_entries: bool,
     /// The databases at that index.
     pub databases: Databases,
     /// The node's cluster.
@@ -55,6 +57,7 @@ impl Replica {
         let leader = self.leadership.transfer.last_leader;
         LastState {
             index,
+            has_unapplied_entries: driver.last_index() > index,
             databases: self.written_databases(),
             membership: self.known_cluster(),
             other_leader: Some(leader).filter(|id| ![0, self.settings.id].contains(id)),

@@ -39,7 +39,9 @@
 - {name: DQ_BACKUP_TO, value: {{ quote . }}}
 {{- with $.Values.backup }}
 - {name: DQ_BACKUP_EVERY, value: {{ quote .every }}}
-- {name: DQ_BACKUP_KEEP, value: {{ int .keep | quote }}}
+{{- with .keep }}
+- {name: DQ_BACKUP_KEEP, value: {{ int . | quote }}}
+{{- end }}
 {{- /* YAML reads a bare `off` as false. */}}
 - {name: DQ_BACKUP_CHANGES_EVERY, value: {{ toString (ternary "1s" .changesEvery (kindIs "invalid" .changesEvery)) | replace "false" "off" | quote }}}
 {{- if .compress }}

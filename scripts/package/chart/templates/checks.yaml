@@ -49,6 +49,12 @@
   {{- fail "a restore needs a running cluster: set replicas to 1 or more" }}
 {{- end }}
 
+{{- range .env }}
+  {{- if and (eq .name "DQ_BACKUP_TO") $.Values.restore.enabled (not $.Values.restore.from) }}
+    {{- fail "the restore would take over another location than DQ_BACKUP_TO: use backup.url or backup.directory instead of that variable" }}
+  {{- end }}
+{{- end }}
+
 {{- $hasServerOptions := or .http.anonymousSql .http.usersSecretName .http.names }}
 {{- if .embedded.enabled }}
   {{- if and .restore.enabled $.Release.IsInstall }}

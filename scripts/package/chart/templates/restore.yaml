@@ -1,4 +1,4 @@
-{{- if .Values.restore.enabled }}
+{{- if and .Values.restore.enabled (or .Chart.IsRoot .Release.IsInstall) }}
 {{- /* `env` may include settings for S3. */}}
 {{- $env := include "dq.withEnv" (dict "root" . "own" (include "dq.env" .)) }}
 {{- $from := .Values.restore.from | default "" }}
@@ -12,8 +12,13 @@ metadata:
   name: {{ include "dq.name" . }}-restore
   labels: {{ include "dq.labels" . }}
   annotations:
+    {{- if .Chart.IsRoot }}
     # `helm install` waits for this Job, and an upgrade does not repeat it.
     helm.sh/hook: post-install
+    {{- else }}
+    # A hook would wait for the application, which is not ready before the restore. A Job cannot be changed, only replaced.
+    argocd.argoproj.io/sync-options: Force=true,Replace=true
+    {{- end }}
 spec:
   # A repeat goes on where the last attempt has ended, and overwrites nothing.
   backoffLimit: 4
@@ -21,7 +26,7 @@ spec:
   template:
     metadata:
       {{- $client := dict (printf "%s-client" (include "dq.name" .)) "true" }}
-      labels: {{ merge $client (.Values.podLabels | default dict) | toJson }}
+      labels: {{ merge $client (omit (.Values.podLabels | default dict) "app.kubernetes.io/name") | toJson }}
     spec:
       {{- include "dq.pod" . | nindent 6 }}
       restartPolicy: Never
@@ -70,7 +75,7 @@ spec:
           secret: {secretName: {{ quote . }}}
         {{- end }}
 {{- /* Only Helm itself can look something up. A tool that renders the chart would see the same object twice. */}}
-{{- if lookup "apps/v1" "StatefulSet" .Release.Namespace "" }}
+{{- if and .Chart.IsRoot (lookup "apps/v1" "StatefulSet" .Release.Namespace "") }}
 ---
 # Helm does not delete hooks with their release. So this Job takes the other one's place, runs no pod, and is deleted.
 apiVersion: batch/v1

@@ -8,7 +8,7 @@ use super::{Active, CONFIRMED_FOR, Take, Ticker};
 use crate::continuous::history::History;
 use crate::continuous::runs::Runs;
 use crate::continuous::tick::{self, Before, Keys};
-use crate::continuous::{Position, Run, Time, resume};
+use crate::continuous::{Position, Time, resume};
 use crate::scheduled::{Sample, check_encryption};
 use crate::{Result, lock};
 
@@ -16,8 +16,8 @@ use crate::{Result, lock};
 const PAUSE: Duration = Duration::from_millis(200);
 
 impl Ticker {
-    /// Ends the run with a tick of this state. Returns the run, if there is one and it has taken the tick.
-    pub(crate) fn close(&self, sample: Sample) -> Option<Run> {
+    /// Ends the run with a tick of this state. Returns that tick, if there is a run and it has taken one.
+    pub(crate) fn close(&self, sample: Sample) -> Option<Position> {
         // A node that was paused may have missed later commits.
         let is_current = |it: &Active| sample.taken - it.sampled <= CONFIRMED_FOR;
         let mut active = lock(&self.active).take().filter(is_current)?;
@@ -25,7 +25,7 @@ impl Ticker {
         let taken = sample.taken.max(active.sampled);
         let sample = Sample { taken, ..sample };
         let recorded = active.record(Time::of(taken), sample, Take::Always, &self.queue);
-        recorded.ok().map(|()| active.last.run)
+        recorded.ok().map(|()| active.last)
     }
 
     /// Makes sure that the source's state, or a later one, can be restored. Another node gets this long to store it.

@@ -63,7 +63,7 @@ impl Replica {
         let waits = self.restore_only.location == BackupLocation::Unknown
             && self.is_serving()
             && is_application_data(database)
-            && !self.has_application_data();
+            && self.is_new();
         if waits {
             (self.restore_only.waits_until).get_or_insert(self.now + WAIT_MS);
         }
@@ -88,16 +88,18 @@ impl Replica {
         if conn.is_restore || !is_application_data(&conn.session.as_ref()?.database) {
             return None;
         }
-        if self.has_application_data() && !self.has_unfinished_restore().unwrap_or(false) {
+        if !self.is_new() {
             self.restore_only = RestoreOnly::default();
             return None;
         }
         Some(message.clone())
     }
 
-    fn has_application_data(&self) -> bool {
-        self.databases()
-            .any(|(name, version)| is_application_data(name) && !version.holds_nothing())
+    /// Returns whether the cluster is empty, or has only a part of a restore.
+    fn is_new(&self) -> bool {
+        let mut written = self.databases().filter(|(_, it)| !it.holds_nothing());
+        !written.any(|(name, _)| is_application_data(name))
+            || self.has_unfinished_restore().unwrap_or(false)
     }
 
     /// Fails if there is no record.
