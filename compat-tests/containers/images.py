@@ -60,7 +60,8 @@ def root_with(name: str, programs: list[str], libraries_of: list[Path]) -> Path:
     copies = [shutil.copy(shutil.which(program) or program, root / "bin") for program in programs]
     needed = subprocess.run(["ldd", *copies, *libraries_of], capture_output=True, text=True).stdout
     for library in set(re.findall(r"(/\S+) \(0x", needed)):
-        copy = root / library.lstrip("/")
+        # This computer may find a library through its ld.so.cache, which the image lacks.
+        copy = root / (library.lstrip("/") if "/ld-" in library else f"lib/{Path(library).name}")
         copy.parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(library, copy)
     return root
