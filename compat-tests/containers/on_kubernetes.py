@@ -117,10 +117,11 @@ def dependency(box: Sandbox) -> None:
     wait_for("there is a backup", lambda: "complete" in box.run("kubectl exec shop-dq-0 -- dq-server list-backups /backup"))
 
     # Helm does not wait for this Job, and removes it with the release.
-    values |= {"fullnameOverride": "copy-dq", "replicas": 1, "backup": {}, "restore": {"enabled": True, "from": "dq-backups/shop"}}
+    restore = {"enabled": True, "from": "dq-backups/shop"}
+    values |= {"fullnameOverride": "copy-dq", "replicas": 1, "backup": {}, "restore": restore}
     box.run("helm install copy ./shop --set replicaCount=0 --values -", json.dumps({"dq": values}))
-    box.run("kubectl wait job/copy-dq-restore --for=condition=Complete --timeout 4m")
-    assert box.sql("SELECT count(*) FROM note", "copy-dq") == ["0"]
+    box.run("helm upgrade copy ./shop --reuse-values")
+    wait_for("the restore has outlived the upgrade", lambda: box.sql("SELECT count(*) FROM note", "copy-dq") == ["0"])
     box.run("helm uninstall copy --wait")
     assert not box.run("kubectl get jobs -o name")
 

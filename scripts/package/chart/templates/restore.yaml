@@ -96,4 +96,15 @@ spec:
         - name: none
           {{- include "dq.container" . | nindent 10 }}
 {{- end }}
+{{- else if .Values.restore.enabled }}
+{{- $job := lookup "batch/v1" "Job" .Release.Namespace (printf "%s-restore" (include "dq.name" .)) }}
+{{- if and $job (not $job.status.succeeded) }}
+# An upgrade of the application would delete this Job before it has finished. It cannot be changed, so it stays as it is.
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: {{ $job.metadata.name }}
+  labels: {{ include "dq.labels" . }}
+spec: {{ toJson $job.spec }}
+{{- end }}
 {{- end }}
