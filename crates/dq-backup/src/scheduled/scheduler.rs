@@ -88,11 +88,12 @@ impl Scheduler {
                     log::warn!("cannot read the id of {store}: {error}");
                 }
                 reporter.set_store(id.unwrap_or_default());
-                // Requests to a bucket cost money, and only nodes that start together race to give it an id.
+                // Requests to a bucket cost money, and only nodes that start together race to give it an id. But a leader
+                // that still reports a failure after an outage loses the lead.
                 identify = now
                     + match store.local() {
-                        Some(_) => SECOND,
-                        None => (now - began).clamp(SECOND, UPKEEP_INTERVAL),
+                        None if is_identified => (now - began).clamp(SECOND, UPKEEP_INTERVAL),
+                        _ => SECOND,
                     };
             }
             let Some(term) = context.source.term() else {

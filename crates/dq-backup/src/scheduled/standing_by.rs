@@ -147,10 +147,16 @@ impl Duties {
                 }
                 Err(_) => continue,
             };
+            // Time does not count against the leader while this node could do no better, as in an outage of the store.
+            if !self.is_ready_to_lead() {
+                lacking_since = None;
+                continue;
+            }
+            let now = Instant::now();
             if now - last_transfer > 2 * PATIENCE_MAX {
                 patience = PATIENCE_MIN;
             }
-            if now - *lacking_since.get_or_insert(now) >= patience && self.is_ready_to_lead() {
+            if now - *lacking_since.get_or_insert(now) >= patience {
                 log::warn!("taking the lead from node {id}, which {lack}");
                 if let Err(error) = self.local.pool.cluster().transfer(Some(self.local.id)) {
                     log::warn!("cannot take the lead from node {id}: {error}");

@@ -1,8 +1,10 @@
 //! Some node backs up the changes, whichever one leads and in whatever order they stop.
 
 use std::fs;
+use std::os::unix::fs::symlink;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::thread;
+use std::time::Duration;
 
 use dq_blackbox::assert_contains;
 use dq_blackbox::point_in_time::Location;
@@ -69,6 +71,26 @@ fn voter_takes_the_lead_from_one_whose_backups_lack_something() {
         pool(&servers, "app").run_until_done(&format!("BEGIN; DELETE FROM t; {INSERT}; COMMIT"));
         wait_for_rows(&location, 1);
     }
+}
+
+#[test]
+fn leader_keeps_the_lead_after_an_outage_of_the_location() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let location = Location::directory(&dir.path().join("backups"));
+    let mount = |id: u64| dir.path().join(id.to_string());
+    let servers = [1, 2].map(|id| {
+        let options = Options::quick(id).with(&["--backup-to", &mount(id).display().to_string()]);
+        testutil::start(Kind::Dq, options.latency_ms(500))
+    });
+    testutil::add_voters(&testutil::cluster(&servers[..1]), &servers[1..]);
+    pool(&servers, "app").run(CREATE);
+    // The outage outlasts the follower's patience, and ends for the follower first.
+    for (id, seconds) in [(2, 11), (1, 2)] {
+        thread::sleep(Duration::from_secs(seconds));
+        symlink(&location.path, mount(id)).expect("linked");
+    }
+    wait_for_rows(&location, 0);
+    assert_eq!(leader_of(&servers), 0);
 }
 
 #[test]
