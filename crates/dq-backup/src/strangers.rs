@@ -1,7 +1,8 @@
 //! Finds the backups that another cluster has added to a store, as a job that copies files to the wrong place does.
 //!
 //! The backups of earlier owners also name another tenure, but they all come before the first one of today's owner. The next
-//! owner could not tell them apart, so today's records what it finds, in lines of the form `TENURE [STREAM]`.
+//! owner could not tell them apart, so today's records what it finds, in lines of the form `BACKUP [STREAM]`.
+//! A tenure would not do, since an earlier owner that returns is a stranger only from then on.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -12,7 +13,7 @@ use crate::stored::{Origin, Stored};
 
 const FILE: &str = "dq-foreign";
 
-/// The tenures of strangers, with their streams.
+/// The names of strangers' backups, with their streams.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct Recorded(BTreeSet<(String, Option<u64>)>);
 
@@ -20,8 +21,8 @@ impl Recorded {
     pub(crate) fn read(store: &dyn Store) -> Response<Recorded> {
         let content = store.get(FILE, SMALL)?.unwrap_or_default();
         let parse = |line: &str| {
-            let (tenure, stream) = line.split_once(' ').unwrap_or((line, ""));
-            (tenure.to_owned(), u64::from_str_radix(stream, 16).ok())
+            let (name, stream) = line.split_once(' ').unwrap_or((line, ""));
+            (name.to_owned(), u64::from_str_radix(stream, 16).ok())
         };
         Ok(Recorded(
             String::from_utf8_lossy(&content)
@@ -31,8 +32,9 @@ impl Recorded {
         ))
     }
 
-    pub(crate) fn has_tenure(&self, tenure: &str) -> bool {
-        self.0.iter().any(|(it, _)| it == tenure)
+    pub(crate) fn has_backup(&self, entry: &Entry) -> bool {
+        let name = entry.name();
+        self.0.iter().any(|(it, _)| *it == name)
     }
 
     pub(crate) fn has_stream(&self, stream: u64) -> bool {
@@ -40,9 +42,9 @@ impl Recorded {
     }
 
     fn write(&self, store: &dyn Store) -> Response<()> {
-        let lines = self.0.iter().map(|(tenure, stream)| match stream {
-            Some(stream) => format!("{tenure} {stream:016x}\n"),
-            None => format!("{tenure}\n"),
+        let lines = self.0.iter().map(|(name, stream)| match stream {
+            Some(stream) => format!("{name} {stream:016x}\n"),
+            None => format!("{name}\n"),
         });
         store.put(FILE, String::from_iter(lines).into())
     }
@@ -68,7 +70,7 @@ pub(crate) fn among(store: &dyn Store, backups: &[(Entry, Origin)]) -> Response<
     for (entry, tenure) in named {
         if Some(tenure) == own.as_ref() {
             has_begun = true;
-        } else if has_begun || recorded.has_tenure(tenure) {
+        } else if has_begun || recorded.has_backup(&entry) {
             found.push(entry);
         }
     }
@@ -85,12 +87,12 @@ pub(crate) fn record(store: &Arc<dyn Store>) -> Response<()> {
     let before = Recorded::read(&**store)?;
     let (foreign, own): (Vec<_>, Vec<_>) = backups.iter().partition(|it| strangers.contains(&it.0));
     let stream = |origin: &Origin| origin.position.map(|it| it.run.stream);
-    let found = (foreign.iter()).filter_map(|(_, it)| Some((it.owner.clone()?, stream(it))));
+    let found = (foreign.iter()).map(|(entry, it)| (entry.name(), stream(it)));
     // The owner may have continued a stream whose full backup had not been copied yet.
     let is_foreign = |it: &u64| own.iter().all(|(_, origin)| stream(origin) != Some(*it));
     let all = before.0.iter().cloned().chain(found);
     let after = Recorded(
-        all.map(|(tenure, it)| (tenure, it.filter(is_foreign)))
+        all.map(|(name, it)| (name, it.filter(is_foreign)))
             .collect(),
     );
     if after != before {

@@ -334,9 +334,7 @@ pub(super) fn latest(store: &dyn Store) -> Response<Option<Latest>> {
         if manifest.changes.is_some() {
             break;
         }
-        if let Some(tenure) = &manifest.owner
-            && Recorded::read(store)?.has_tenure(tenure)
-        {
+        if Recorded::read(store)?.has_backup(&entry) {
             continue;
         }
         return Ok(manifest.index.map(|index| Latest {

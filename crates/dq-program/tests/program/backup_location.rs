@@ -247,11 +247,13 @@ fn backup_of_a_stranger_is_passed_over_but_not_that_of_a_predecessor() {
         )
         .expect("moved");
     }
-    assert_eq!(latest(&location), Ok(2));
-    assert_eq!(
-        location.restore(Some(before)).expect("restored").0["app"].len(),
-        1
-    );
+    // The predecessor has returned at another site, whose files are copied here too.
+    Command::new("cp")
+        .args(["-r", &location.full_backups()[0], "2080-01-01T00-00-00Z"])
+        .current_dir(&location.path)
+        .succeeds();
+    let rows_before = || location.restore(Some(before)).expect("restored").0["app"].len();
+    assert_eq!((latest(&location), rows_before()), (Ok(2), 1));
     location
         .command(&["list-backups"])
         .succeeds_with(" foreign ");
@@ -260,6 +262,7 @@ fn backup_of_a_stranger_is_passed_over_but_not_that_of_a_predecessor() {
     insert(&owner, "app", 1);
     wait_for_rows(&location, 3);
     assert!(copy.exists());
+    assert_eq!(rows_before(), 1);
 
     // The next owner knows it too.
     owner.stop().expect("it stops");
