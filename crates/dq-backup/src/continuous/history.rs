@@ -68,6 +68,8 @@ impl History {
             positions.any(|it| it.run.stream == run.stream)
         };
         (runs.0).retain(|run| has_stream(&own, run) || !has_stream(&foreign, run));
+        let beside = strangers::runs_beside(&runs, &foreign, &own);
+        runs.0.retain(|run| beside.iter().all(|(_, it)| it != run));
         let (mut bases, mut plain, mut unencrypted) = (Vec::new(), None, Vec::new());
         let mut was_encrypted = false;
         for &(entry, ref origin) in own {

@@ -115,15 +115,42 @@ impl Runs {
         let mut runs: Vec<_> = items.iter().filter_map(|it| Run::parse(&it.name)).collect();
         runs.sort();
         let mut runs = Runs(runs);
-        if runs.has_several_streams() {
-            let foreign = Recorded::read(store)?;
-            runs.0.retain(|run| !foreign.has_stream(run.stream));
+        if runs.has_branches() {
+            let (recorded, mut foreign) = (Recorded::read(store)?, Vec::<Run>::new());
+            runs.0.retain(|run| {
+                let is_foreign =
+                    recorded.has_run(*run) || foreign.iter().any(|it| it.is_parent_of(run));
+                foreign.extend(is_foreign.then_some(*run));
+                !is_foreign
+            });
         }
         Ok(runs)
     }
 
-    pub(crate) fn has_several_streams(&self) -> bool {
-        self.0.iter().any(|run| run.stream != self.0[0].stream)
+    /// Returns whether some run does not continue the one before it.
+    pub(crate) fn has_branches(&self) -> bool {
+        !self.0.is_sorted_by(Run::is_parent_of)
+    }
+
+    /// Returns the runs that a stranger has added to a stream that it shares with the owner, given the positions of its backup
+    /// and of the owner's. An earlier owner that returns at another site shares the stream.
+    pub(crate) fn beside(&self, foreign: &Position, own: &[Position]) -> Vec<Run> {
+        let ancestors = |of: &Position| self.chain(of.run, of.number).map(|(run, _)| run);
+        let shared = Vec::from_iter(own.iter().flat_map(ancestors));
+        let before = Vec::from_iter(ancestors(foreign));
+        let may_be_own = |run| own.last().is_none_or(|it| self.leads_to(it, run, LAST));
+        let (mut found, mut kept) = (Vec::new(), Vec::new());
+        for &run in (self.0.iter().rev()).filter(|it| it.stream == foreign.run.stream) {
+            // The owner may have continued a run before the stranger's backup was copied.
+            let is_needed = shared.contains(&run) || kept.iter().any(|it| run.is_parent_of(it));
+            let leads_there = before.contains(&run) && !may_be_own(run);
+            if !is_needed && (leads_there || self.leads_to(foreign, run, LAST)) {
+                found.push(run);
+            } else {
+                kept.push(run);
+            }
+        }
+        found
     }
 
     pub(crate) fn highest(&self) -> Option<Run> {

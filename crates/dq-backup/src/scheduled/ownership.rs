@@ -220,7 +220,7 @@ impl Ownership {
             .and_then(|it| Stored::of(store, &it.name()).origin().ok());
         let is_other = origin.is_some_and(|it| it.owner.is_some() && it.owner != owner.tenure());
         // This reads all manifests, so only if there is a reason.
-        if (is_other || Runs::list(&**store)?.has_several_streams())
+        if (is_other || Runs::list(&**store)?.has_branches())
             && let Err(error) = strangers::record(store)
         {
             log::warn!("cannot record which backups are another cluster's: {error}");

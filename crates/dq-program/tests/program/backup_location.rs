@@ -3,6 +3,7 @@
 use std::fs;
 use std::path::Path;
 use std::process::Command;
+use std::time::SystemTime;
 
 use dq_blackbox::point_in_time::Location;
 use dq_blackbox::point_in_time::follower::Follower;
@@ -216,17 +217,54 @@ fn restore_from_a_running_cluster_is_repeated_without_touching_live_data() {
     restore(&location, &drill, &[]).succeeds_with("app: 1 table, 3 rows");
 }
 
+/// Backs up a new cluster with this many rows. Returns its stopped node, and the time of its last state.
+fn fill(location: &Location, count: usize) -> (Server, SystemTime) {
+    let mut server = node(location, "20ms");
+    pool([&server], "app").run(CREATE);
+    insert(&server, "app", count);
+    testutil::wait_for_log(TIMEOUT, &server, ", written in ");
+    server.stop().expect("it stops");
+    (server, location.restore(None).expect("restored").1)
+}
+
+fn rows_at(location: &Location, time: SystemTime) -> usize {
+    location.restore(Some(time)).expect("restored").0["app"].len()
+}
+
+#[test]
+fn predecessor_that_returns_at_another_site_is_a_stranger_from_then_on() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let location = Location::directory(&dir.path().join("here"));
+    let shell = |script: &str| {
+        let mut shell = Command::new("sh");
+        shell.args(["-ec", script]).current_dir(&dir).succeeds()
+    };
+    let (mut predecessor, before) = fill(&location, 1);
+    shell("cp -r here first; rm here/dq-cluster");
+    let (mut owner, _) = fill(&location, 2);
+
+    // Without a full backup, it makes one at once. Its log becomes the longer one, and its run the higher.
+    shell("mv here second; mv first here; rm -r here/2*");
+    for count in [31, 61] {
+        lead_again(&mut predecessor);
+        insert(&predecessor, "app", 30);
+        wait_for_rows(&location, count);
+        predecessor.stop().expect("it stops");
+    }
+    shell(
+        "mv here/2*Z second/2090-01-01T00-00-00Z; cp -r here/changes here/hashes second; rm -r here; mv second here",
+    );
+    assert_eq!((latest(&location), rows_at(&location, before)), (Ok(2), 1));
+
+    lead_again(&mut owner);
+    insert(&owner, "app", 1);
+    wait_for_rows(&location, 3);
+    assert_eq!(rows_at(&location, before), 1);
+}
+
 #[test]
 fn backup_of_a_stranger_is_passed_over_but_not_that_of_a_predecessor() {
     let [(_own, location), (_other, elsewhere)] = [location(), location()];
-    let fill = |location: &Location, count| {
-        let mut server = node(location, "20ms");
-        pool([&server], "app").run(CREATE);
-        insert(&server, "app", count);
-        testutil::wait_for_log(TIMEOUT, &server, ", written in ");
-        server.stop().expect("it stops");
-        (server, location.restore(None).expect("restored").1)
-    };
     let (_, before) = fill(&location, 1);
     fs::remove_file(Path::new(&location.path).join("dq-cluster")).expect("removed");
     let (mut owner, _) = fill(&location, 2);
@@ -247,13 +285,7 @@ fn backup_of_a_stranger_is_passed_over_but_not_that_of_a_predecessor() {
         )
         .expect("moved");
     }
-    // The predecessor has returned at another site, whose files are copied here too.
-    Command::new("cp")
-        .args(["-r", &location.full_backups()[0], "2080-01-01T00-00-00Z"])
-        .current_dir(&location.path)
-        .succeeds();
-    let rows_before = || location.restore(Some(before)).expect("restored").0["app"].len();
-    assert_eq!((latest(&location), rows_before()), (Ok(2), 1));
+    assert_eq!((latest(&location), rows_at(&location, before)), (Ok(2), 1));
     location
         .command(&["list-backups"])
         .succeeds_with(" foreign ");
@@ -262,7 +294,6 @@ fn backup_of_a_stranger_is_passed_over_but_not_that_of_a_predecessor() {
     insert(&owner, "app", 1);
     wait_for_rows(&location, 3);
     assert!(copy.exists());
-    assert_eq!(rows_before(), 1);
 
     // The next owner knows it too.
     owner.stop().expect("it stops");
