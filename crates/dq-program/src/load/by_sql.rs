@@ -15,9 +15,9 @@ use indicatif::ProgressBar;
 use super::{Options, hint};
 use crate::Result;
 use crate::sql::format::strings;
-use crate::sql::insert_batch::{Batch, Cell, ROW_BYTES_MAX};
+use crate::sql::insert_batch::{Batch, Cell};
 use crate::sql::literal::{literal, quoted};
-use crate::sql::write_lock;
+use crate::sql::{STATEMENT_BYTES_MAX, write_lock};
 use crate::sqlite_file::{Counts, Kind, SqliteFile, Table};
 
 /// With `--in-parts`, commit after this many bytes. Each row may change a page in every index, and a transaction may
@@ -185,7 +185,7 @@ impl Loader<'_> {
             self.bar.inc(1);
             let size = (0..columns.len()).map(|index| rows.column_size(index));
             let size: usize = size.sum();
-            if size > ROW_BYTES_MAX {
+            if size > *STATEMENT_BYTES_MAX {
                 bail!("row {count} has {size} bytes, more than a request can hold");
             }
             let row = (0..columns.len()).map(|index| cell(rows.column(index)));

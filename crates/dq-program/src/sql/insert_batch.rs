@@ -8,9 +8,6 @@ const PARAMS_MAX: usize = 250;
 /// Maximum bytes per INSERT, unless a single row is larger.
 const BATCH_BYTES: usize = 1 << 20;
 
-/// Maximum bytes per row. Nodes of 0.2 accept requests of up to 64 MiB.
-pub(crate) const ROW_BYTES_MAX: usize = 63 << 20;
-
 /// Buffered rows of one table.
 pub(crate) struct Batch {
     head: String,

@@ -27,11 +27,11 @@ pub(crate) fn read_line(
         Some(end) => end,
         None => *end.insert(end_of_lines(input)?),
     };
-    let available = (STATEMENT_BYTES_MAX + 1).saturating_sub(pending);
+    let available = (*STATEMENT_BYTES_MAX + 1).saturating_sub(pending);
     let mut line = Vec::new();
     let length = input.take(available as u64).read_until(end, &mut line)?;
     if length == available && line.last() != Some(&end) {
-        let mib = STATEMENT_BYTES_MAX >> 20;
+        let mib = *STATEMENT_BYTES_MAX >> 20;
         let text = format!("a statement has more than {mib} MiB");
         return Err(io::Error::new(io::ErrorKind::InvalidData, text));
     }

@@ -14,15 +14,18 @@ pub(crate) mod sqlite3_dump;
 pub(crate) mod write_lock;
 
 use std::io::Read;
+use std::sync::LazyLock;
 
-use dq_client::Session;
+use dq_client::{Session, memory};
 
 use self::lines::read_line;
 use self::splitter::{Splitter, Statement};
 use crate::Result;
 
-/// Maximum bytes per statement. Nodes of 0.2 accept requests of up to 64 MiB.
-const STATEMENT_BYTES_MAX: usize = 63 << 20;
+/// Maximum bytes per statement or row, so that an unclosed quote cannot use up the memory. Several copies of one exist at a
+/// time. The upper bound is SQLite's limit.
+pub(crate) static STATEMENT_BYTES_MAX: LazyLock<usize> =
+    LazyLock::new(|| (memory::for_bulk_work() / 2).clamp(64 << 20, 1_000_000_000));
 
 /// Runs a statement that may have result columns to its end.
 pub(crate) fn run_ignoring_rows(session: &mut Session, sql: &str) -> dq_client::Result<()> {

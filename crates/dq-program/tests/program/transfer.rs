@@ -172,6 +172,22 @@ fn import_and_export_work_with_c_servers() {
 }
 
 #[test]
+fn dump_with_a_large_blob_is_imported() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (server, dump) = (single(&[]), dir.path().join("dump.sql"));
+    let blob = "5a".repeat(33 << 20);
+    let sql = format!("CREATE TABLE t (a);\nINSERT INTO t VALUES (X'{blob}');\n");
+    std::fs::write(&dump, sql).expect("written");
+    dq_server(["import", "--server", server.address(), "--database", "db"])
+        .arg(dump)
+        .succeeds();
+    assert_eq!(
+        pool([&server], "db").number("SELECT length(a) FROM t"),
+        33 << 20
+    );
+}
+
+#[test]
 #[ignore = "needs sqlite3"]
 fn failed_import_leaves_nothing_behind() {
     let files = or_return!(files());

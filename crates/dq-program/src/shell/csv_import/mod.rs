@@ -17,9 +17,9 @@ use encoding_rs::Encoding;
 use self::reader::{Failure, Format, OTHER_SEPARATORS, Reader, Row};
 use super::commands::wrong;
 use super::{Shell, ShellError, complain};
-use crate::sql::decode;
-use crate::sql::insert_batch::{Batch, Cell, ROW_BYTES_MAX};
+use crate::sql::insert_batch::{Batch, Cell};
 use crate::sql::literal::{literal, quoted};
+use crate::sql::{STATEMENT_BYTES_MAX, decode};
 
 /// Common separators.
 const SEPARATORS: [u8; 4] = *b";\t|,";
@@ -97,7 +97,7 @@ impl<W: Write> Shell<'_, W> {
         let name = file.display();
         let opened = File::open(file).map_err(|error| wrong(format!("{name}: {error}")))?;
         let text = decode::text(opened, import.encoding.or(self.encoding));
-        let mut rows = Reader::new(text, import.format, ROW_BYTES_MAX);
+        let mut rows = Reader::new(text, import.format, *STATEMENT_BYTES_MAX);
         // A rejected file must leave the user's open transaction as it was.
         let within = self.link.is_in_transaction();
         let [begin, end] = if within {
@@ -359,7 +359,8 @@ fn refusal(failure: Failure) -> ImportError {
             }
         }
         Failure::Large(line) => wrong(format!(
-            "line {line} has more than {ROW_BYTES_MAX} bytes, more than a request can hold"
+            "line {line} has more than {} bytes, more than a request can hold",
+            *STATEMENT_BYTES_MAX
         ))
         .into(),
     }
