@@ -39,8 +39,8 @@ fn check(name: &str) {
         .arg(now.path())
         .status();
     panic!(
-        "the public API of {name} has changed. Programs that were written for a release have to compile still: what goes \
-         stays as a deprecated item. If the change is wanted, record it, and tell users in CHANGELOG.md:\n    \
+        "the public API of {name} has changed. A program that follows the last release's manual has to keep working, unless \
+         users gain from the break. If the change is wanted, record it, and give any upgrade step in CHANGELOG.md:\n    \
          {UPDATE}=1 cargo test --workspace --locked --test interface"
     );
 }
