@@ -131,6 +131,13 @@ struct Stopped {
 
 impl Stopped {
     fn new(state: LastState, local: &Local) -> Stopped {
+        // A node reports that it has no backups just after its start, and the leader may last have been asked then.
+        let mut members = state.membership.members.servers.iter();
+        if let Some(leader) = members.find(|it| Some(it.id) == state.other_leader)
+            && local.poll.known().ignores_changes(leader.id)
+        {
+            let _ = local.poll.ask_one(&local.pool, leader.id, &leader.address);
+        }
         let others = local.poll.known();
         Stopped { state, others }
     }
