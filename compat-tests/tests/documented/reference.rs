@@ -32,7 +32,7 @@ fn the_options_of_the_reference_are_those_of_the_program() {
     known.extend(words(others));
     let of_containers = words(
         "--cap-add --delete-emptydir-data --detach --device --for --format --from --from-file --ignore-daemonsets --reuse-values \
-         --set --stop-timeout --timeout --volumes",
+         --set --stop-timeout --timeout --volumes --wait-for-jobs",
     );
     for (path, page) in pages() {
         if path.starts_with(repository().join("docs")) && !path.ends_with("TESTING.md") {
