@@ -80,7 +80,11 @@ fn c_dqlite_joins_a_cluster_with_deltas() {
     needs!(Kind::C);
     let mut servers = voters(&[Kind::Dq; 2], &options());
     insert(&servers, 0..30);
+    // The files of a running node may change during the check.
+    servers[0].kill().expect("killed");
     assert_contains!(directory::check(&servers[0]).1, "page deltas: in ");
+    servers[0].start_again().expect("it starts");
+    insert(&servers, 29..30);
     servers.push(start(Kind::C, options().id(3)));
     add_voters(&cluster(&servers[..2]), &servers[2..]);
     insert(&servers, 30..40);
