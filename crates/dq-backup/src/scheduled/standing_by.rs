@@ -145,6 +145,7 @@ impl Duties {
                     (lacking_since, due) = (None, now + LEADER_INTERVAL);
                     continue;
                 }
+                // Raft replaces a leader that cannot be reached.
                 Err(_) => continue,
             };
             // Time does not count against the leader while this node could do no better, as in an outage of the store.

@@ -136,6 +136,7 @@ impl Stopped {
         if let Some(leader) = members.find(|it| Some(it.id) == state.other_leader)
             && local.poll.known().ignores_changes(leader.id)
         {
+            // Without a response, its last one stands.
             let _ = local.poll.ask_one(&local.pool, leader.id, &leader.address);
         }
         let others = local.poll.known();
