@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use std::fs;
 use std::io::{self, Write};
 use std::mem;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use clap::{Arg, Args, Command};
 use clap_complete::Shell;
@@ -18,9 +18,6 @@ pub(crate) struct Manual {
     /// Directory to write the pages to, one per command, such as `dq-server-run.1`.
     #[arg(required_unless_present = "options")]
     dir: Option<PathBuf>,
-    /// Deprecated: write the text of these guides to dq-server.7 instead.
-    #[arg(long, value_name = "FILE", requires = "dir", hide = true)]
-    guide: Vec<PathBuf>,
     /// Print the options of all commands as Markdown.
     #[arg(long, conflicts_with = "dir")]
     options: bool,
@@ -32,29 +29,9 @@ impl Manual {
         let Some(dir) = &self.dir else {
             return Ok(io::stdout().write_all(options(&command).as_bytes())?);
         };
-        let failed = |path: &Path, error| format!("{}: {error}", path.display());
-        fs::create_dir_all(dir).map_err(|error| failed(dir, error))?;
-        if self.guide.is_empty() {
-            let written = clap_mangen::generate_to(command, dir);
-            return Ok(written.map_err(|error| failed(dir, error))?);
-        }
-        let mut text = String::new();
-        for guide in &self.guide {
-            text += &fs::read_to_string(guide).map_err(|error| failed(guide, error))?;
-        }
-        let page = dir.join(format!("{NAME}.7"));
-        let written = fs::write(&page, verbatim_page(&text));
-        Ok(written.map_err(|error| failed(&page, error))?)
+        let written = fs::create_dir_all(dir).and_then(|()| clap_mangen::generate_to(command, dir));
+        Ok(written.map_err(|error| format!("{}: {error}", dir.display()))?)
     }
-}
-
-/// Returns a manual page that shows a text as it is.
-fn verbatim_page(text: &str) -> String {
-    let mut page = format!(".TH {NAME} 7\n.SH NAME\n{NAME} \\- guide\n.SH DESCRIPTION\n.nf\n");
-    for line in text.lines() {
-        let _ = writeln!(page, "\\&{}", line.replace('\\', "\\e").replace('-', "\\-"));
-    }
-    page
 }
 
 const INTRODUCTION: &str = "\

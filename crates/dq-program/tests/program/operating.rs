@@ -473,17 +473,6 @@ fn environment_variables_take_units() {
     }
 }
 
-#[test]
-fn the_deprecated_guide_option_writes_a_page() {
-    let dir = tempfile::tempdir().expect("a directory");
-    std::fs::write(dir.path().join("guide.md"), ".dump \\\n").expect("written");
-    dq_server(["manual", "--guide", "guide.md", "."])
-        .current_dir(&dir)
-        .succeeds();
-    let page = std::fs::read_to_string(dir.path().join("dq-server.7")).expect("written");
-    assert_contains!(page, ".TH dq-server 7\n", "\n\\&.dump \\e\n");
-}
-
 /// An operator who knows what `status` says, and the manual.
 struct Operator {
     servers: Vec<Server>,

@@ -156,7 +156,7 @@ pub(crate) struct Run {
     #[arg(long, help_heading = "Memory", value_name = "SIZE", value_parser = dq_server::internals::page_memory::parse)]
     memory: Option<u64>,
     /// Size of the databases above which their pages are kept in the file dq-pages, so that a snapshot stores only what has
-    /// changed, and a start does not read the data. C dqlite and dq 0.7.0 cannot open the directory until the node has run
+    /// changed, and a start does not read the data. C dqlite cannot open the directory until the node has run
     /// with `never`. Default: 1G or --memory, whichever is less.
     #[arg(long, help_heading = "Memory", value_name = "SIZE", value_parser = dq_server::internals::page_memory::parse_threshold)]
     checkpoint_above: Option<u64>,
