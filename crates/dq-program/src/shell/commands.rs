@@ -269,7 +269,7 @@ impl<W: Write> Shell<'_, W> {
     }
 
     /// Returns the values of a query as strings. NULL becomes an empty string.
-    pub(super) fn texts(&mut self, sql: &str) -> Result<Vec<Vec<String>>, ShellError> {
+    fn texts(&mut self, sql: &str) -> Result<Vec<Vec<String>>, ShellError> {
         let mut found = Vec::new();
         self.link.run(sql, |rows| {
             found = strings(rows)?;

@@ -56,7 +56,7 @@ pub(crate) struct Link {
     connection: Option<Connection>,
     /// When the last statement began.
     last_run: Instant,
-    pub(super) settings: Settings,
+    settings: Settings,
     /// Set once a session has ended whose state cannot be restored.
     is_stranded: bool,
     /// Cleared once the server has refused a batch.
@@ -199,9 +199,7 @@ impl Link {
             if let Some(session) = &mut self.connection
                 && let Some(function) = self.settings.check_functions(session, sql)
             {
-                bail!(
-                    "the value of {function}() was lost with an earlier connection, or with that of a dump"
-                );
+                bail!("the value of {function}() was lost with an earlier connection");
             }
             let is_query = kind != StatementKind::NoRows
                 || effect == Effect::None && self.may_return_rows(sql);
@@ -294,23 +292,9 @@ impl Link {
     }
 
     /// Returns true unless foreign keys are known to be off.
-    pub(super) fn has_foreign_keys(&mut self) -> bool {
+    fn has_foreign_keys(&mut self) -> bool {
         let read = |session: &mut Session| session.query_one::<i64>("PRAGMA foreign_keys", ());
         !matches!(self.session().map(read), Ok(Ok(0)))
-    }
-
-    /// Rolls back, and turns foreign keys off for this session only. If that fails, they merely stay enforced.
-    pub(super) fn suspend_foreign_keys(&mut self) {
-        self.roll_back();
-        let _ = (self.session()).map(|it| it.execute("PRAGMA foreign_keys=OFF", ()));
-    }
-
-    /// Rolls back what has not been committed, and turns foreign keys on again.
-    pub(super) fn resume_foreign_keys(&mut self) {
-        self.roll_back();
-        if self.run("PRAGMA foreign_keys=ON", |_| Ok(())).is_err() {
-            self.disconnect();
-        }
     }
 
     /// Returns whether to send a statement as a query although its keywords suggest no rows, so that SQLite decides.
@@ -363,13 +347,6 @@ impl Link {
             None => self.connect(Attempts::on_failover(true))?,
         };
         Ok(self.connection.insert(connection))
-    }
-
-    /// Closes the connection. The next statement gets a new one, with the same settings.
-    pub(super) fn disconnect(&mut self) {
-        if let Some(connection) = self.connection.take() {
-            connection.close();
-        }
     }
 
     fn connect(&mut self, mut attempts: Attempts) -> Result<Connection, ShellError> {

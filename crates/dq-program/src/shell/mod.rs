@@ -10,7 +10,7 @@ mod arguments;
 mod commands;
 mod connection;
 mod csv_import;
-mod dumps;
+mod failure;
 mod output;
 mod queue;
 mod terminal;
@@ -26,12 +26,9 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use crossbeam_channel::{RecvTimeoutError, Sender, bounded};
 use dq_client::Pool;
-use dq_wire::codes::{AUTH, ERROR};
-use dq_wire::rights::REFUSAL_PREFIX;
 use encoding_rs::Encoding;
 
 use self::connection::{LOST, Link};
-use self::dumps::Attempt;
 use self::output::plan;
 use self::output::plan::Explained;
 use self::output::{Mode, Output};
@@ -39,9 +36,9 @@ use crate::connect::{LEADER_TIMEOUT, Target};
 use crate::sql::decode::Text;
 use crate::sql::lines::read_line;
 use crate::sql::queue::Queue;
-use crate::sql::splitter::{BOM, Splitter, Statement, begins_with, words};
+use crate::sql::splitter::{BOM, Splitter, Statement};
 use crate::sql::{decode, errors, sqlite3_dump};
-use crate::{load, temporary};
+use crate::temporary;
 
 /// Exit status if a statement failed.
 const FAILED: u8 = 1;
@@ -119,8 +116,8 @@ struct Shell<'s, W> {
     encoding: Option<&'static Encoding>,
     /// Statements waiting to be sent as one batch.
     queue: Queue,
-    /// The open transaction, while it could be a dump.
-    attempt: Option<Attempt>,
+    /// The location of the statement that began the open transaction.
+    began_at: String,
     timer: bool,
     /// Whether to print how many rows each statement changes.
     changes: bool,
@@ -156,6 +153,7 @@ impl Sql {
             // Before any other thread starts, so that only one thread receives the signal.
             terminal::on_interrupt(&interrupt);
         } else if let Err(error) = temporary::delete_on_signal() {
+            // Without that thread, process 1 of a container would ignore SIGTERM.
             complain("error", &error);
             return ExitCode::from(FAILED);
         }
@@ -257,7 +255,7 @@ impl<'s, W: Write> Shell<'s, W> {
             output,
             encoding: None,
             queue: Queue::default(),
-            attempt: None,
+            began_at: String::new(),
             timer: false,
             changes: false,
             bail: None,
@@ -303,14 +301,10 @@ impl<'s, W: Write> Shell<'s, W> {
 
     /// Runs a script. `name` identifies it in error messages.
     fn run_text(&mut self, name: &str, input: Text<impl Read>) -> io::Result<Next> {
-        if self.run_lines(name, input)? == Next::End || self.run_queue(name)? == Next::End {
-            return Ok(Next::End);
+        match self.run_lines(name, input)? {
+            Next::Line => self.run_queue(name),
+            Next::End => Ok(Next::End),
         }
-        // A later file may commit, but nothing stays held back at the prompt.
-        if self.link.announces_waits && self.depth == 1 {
-            return self.cut_off();
-        }
-        Ok(Next::Line)
     }
 
     fn run_lines(&mut self, name: &str, mut input: Text<impl Read>) -> io::Result<Next> {
@@ -318,15 +312,16 @@ impl<'s, W: Write> Shell<'s, W> {
         let mut end = None;
         for number in 1.. {
             // Flush before blocking on input: the program at the other end of a pipe may be waiting for the effect.
-            if !input.buffer().contains(&end.unwrap_or(b'\n')) && self.run_queue(name)? == Next::End
-            {
+            if !input.buffer().contains(&end.unwrap_or(b'\n')) && self.run_queue(name)? == Next::End {
                 return Ok(Next::End);
             }
             let line = match read_line(&mut input, &mut end, splitter.pending()) {
                 Ok(Some(line)) => line,
                 Ok(None) => break,
                 Err(error) => {
-                    self.conclude(&location(name, number), Err(error.to_string().into()))?;
+                    if self.run_queue(name)? == Next::Line {
+                        self.conclude(&location(name, number), Err(error.to_string().into()))?;
+                    }
                     return Ok(Next::End);
                 }
             };
@@ -336,7 +331,7 @@ impl<'s, W: Write> Shell<'s, W> {
             }
         }
         match splitter.rest() {
-            Some(statement) => self.accept(statement, name),
+            Some(statement) => self.run_or_queue(statement, name),
             None => Ok(Next::Line),
         }
     }
@@ -354,7 +349,7 @@ impl<'s, W: Write> Shell<'s, W> {
             return Ok(Next::Line);
         }
         if let Some(line) = start.filter(|line| line.starts_with('.')) {
-            if self.resume_script()? == Next::End || self.run_queue(name)? == Next::End {
+            if self.run_queue(name)? == Next::End {
                 return Ok(Next::End);
             }
             let done = self.command(line);
@@ -363,7 +358,7 @@ impl<'s, W: Write> Shell<'s, W> {
         }
         splitter.push(number, line);
         while let Some(statement) = splitter.next() {
-            if self.accept(statement, name)? == Next::End {
+            if self.run_or_queue(statement, name)? == Next::End {
                 return Ok(Next::End);
             }
         }
@@ -382,9 +377,9 @@ impl<'s, W: Write> Shell<'s, W> {
     }
 
     fn run_statement(&mut self, statement: &Statement, name: &str) -> io::Result<Next> {
-        if let Some(attempt) = self.attempt.as_mut().filter(|it| it.failure.is_some()) {
-            attempt.held += 1;
-            return Ok(Next::Line);
+        let location = location(name, statement.line);
+        if !self.link.is_in_transaction() {
+            self.began_at.clone_from(&location);
         }
         let begun = Instant::now();
         let output = &mut self.output;
@@ -409,30 +404,15 @@ impl<'s, W: Write> Shell<'s, W> {
             self.output.out.flush()?;
         }
         self.output.out.step()?;
-        let location = location(name, statement.line);
         match done {
-            Err(ShellError::Statement(text)) => self.fail(&statement.sql, location, text),
+            Err(ShellError::Statement(text)) => self.fail(&statement.sql, &location, text),
             done => self.conclude(&location, done.map(|()| Next::Line)),
         }
     }
 
-    /// Returns a hint for the statement that has just failed with the message `text`.
-    fn hint_for_code(&mut self, sql: &str, text: &str) -> Option<String> {
-        let needs_table = begins_with(sql, &["ALTER", "INSERT", "REPLACE", "UPDATE"])
-            || words(sql).any(|word| word.eq_ignore_ascii_case("FROM"));
-        match self.link.error_code? {
-            AUTH if !text.starts_with(REFUSAL_PREFIX) => {
-                Some("dq does not allow this statement".to_owned())
-            }
-            // Any name opens a database, so a mistyped one shows only as missing tables.
-            ERROR if needs_table && !self.database_checked && !self.link.is_in_transaction() => {
-                self.database_checked = true;
-                let has_schema = load::has_schema(self.link.session().ok()?).ok()?;
-                let name = &self.database;
-                (!has_schema).then(|| format!("database {name:?} is empty or does not exist"))
-            }
-            _ => None,
-        }
+    /// Returns whether the current input comes from a terminal.
+    fn is_typed(&self) -> bool {
+        self.reads_terminal && self.depth == 0
     }
 
     fn write_changes(&mut self) -> io::Result<()> {
@@ -449,8 +429,7 @@ impl<'s, W: Write> Shell<'s, W> {
             Ok(next) => Ok(next),
             Err(ShellError::Output(error)) => Err(error),
             Err(ShellError::Statement(mut text)) => {
-                let is_typed = self.reads_terminal && self.depth == 0;
-                let stops = self.bail.unwrap_or(!is_typed);
+                let stops = self.bail.unwrap_or(!self.is_typed());
                 if stops && !(self.has_typed_transaction && self.depth > 0) {
                     text = self.roll_back(text);
                 }
@@ -480,12 +459,10 @@ impl<'s, W: Write> Shell<'s, W> {
 
     /// Finishes the input. A transaction that is still open is rolled back when the session closes.
     fn finish(&mut self) -> io::Result<()> {
-        let start = self.attempt.as_mut().and_then(Attempt::start);
-        self.cut_off()?;
         if self.link.is_in_transaction() {
             self.link.roll_back();
             let text = "the transaction was not committed, and is rolled back".to_owned();
-            self.conclude(start.as_deref().unwrap_or("end of input"), Err(text.into()))?;
+            self.conclude(&self.began_at.clone(), Err(text.into()))?;
         }
         self.output.out.flush()
     }

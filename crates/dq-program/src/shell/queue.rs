@@ -16,7 +16,6 @@ impl<W: Write> Shell<'_, W> {
             && self.queue.has_room_for(&statement.sql)
             && self.link.has_open_transaction()
             && begins_with(&statement.sql, &["INSERT", "REPLACE", "UPDATE", "DELETE"])
-            && self.attempt.as_ref().is_none_or(|it| it.failure.is_none())
     }
 
     /// Runs the queued statements, which come from the script with this name.
@@ -29,7 +28,7 @@ impl<W: Write> Shell<'_, W> {
         let mut rest = statements.into_iter().skip(count);
         if let Err(error) = done
             && let Some(Statement { sql, line }) = rest.next()
-            && self.fail(&sql, location(name, line), error.to_string())? == Next::End
+            && self.fail(&sql, &location(name, line), error.to_string())? == Next::End
         {
             return Ok(Next::End);
         }

@@ -3,15 +3,6 @@
 pub(crate) use dq_wire::sql::{Effect, StatementKind, Transaction, controls_transaction, pragma};
 use dq_wire::sql::{begins_with, is_in, lexemes};
 
-/// The PRAGMAs that dumps set.
-const DUMP_PRAGMAS: [&str; 5] = [
-    "application_id",
-    "foreign_keys",
-    "ignore_check_constraints",
-    "user_version",
-    "writable_schema",
-];
-
 /// Returns the value that a statement assigns to `PRAGMA foreign_keys`, if any.
 pub(crate) fn foreign_keys(sql: &str) -> Option<bool> {
     switch(sql, "foreign_keys")
@@ -60,27 +51,6 @@ pub(crate) fn calls(sql: &str, name: &str) -> bool {
             before = [open, token];
             (open, token) == ("(", ")") && is_named(word, name)
         })
-}
-
-/// Returns false for a statement that is valid in a script's transaction, but never part of a dump. Anything else fits,
-/// so that a damaged statement fails the whole dump, and so does the start of another dump after one that was cut off.
-pub(crate) fn fits_dump(sql: &str) -> bool {
-    if let Some((name, value)) = pragma(sql) {
-        return value.is_some() && is_in(&DUMP_PRAGMAS, &name);
-    }
-    if begins_with(sql, &["DELETE"]) {
-        let tables = ["sqlite_sequence", "sqlite_stat1", "sqlite_stat4"];
-        return tables.iter().any(|it| starts(sql, &["DELETE", "FROM", it]));
-    }
-    StatementKind::of(sql) == StatementKind::NoRows
-        && matches!(
-            Effect::of(sql),
-            Effect::None | Effect::Begins | Effect::Commits
-        )
-        && !begins_with(sql, &["ALTER", "ATTACH", "REPLACE", "UPDATE", "WITH"])
-        && !starts(sql, &["INSERT", "OR", "REPLACE"])
-        && !starts(sql, &["CREATE", "TEMP"])
-        && !starts(sql, &["CREATE", "TEMPORARY"])
 }
 
 #[cfg(test)]

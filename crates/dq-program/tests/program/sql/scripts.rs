@@ -80,6 +80,9 @@ fn check_scripts(label: &str, mut spell: impl FnMut(&str) -> String) {
                 want,
                 "{title}, {way}, {label}:\n{whole}\n{said}"
             );
+            if let Some(advice) = field("-- says: ").filter(|_| way == "shell") {
+                assert_contains!(said, advice);
+            }
             database.check_integrity();
             database.run("BEGIN IMMEDIATE; PRAGMA delete_database; COMMIT");
         }
@@ -132,43 +135,16 @@ fn respelled_scripts_give_the_same_rows() {
 }
 
 #[test]
-fn only_a_second_attempt_needs_temporary_space() {
-    let (server, dir) = (single(&[]), tempfile::tempdir().expect("a directory"));
-    // More than the shell keeps in memory.
-    let children = format!("INSERT INTO c VALUES(1 /*{}*/);\n", " ".repeat(100_000)).repeat(45);
-    let load = |name: &str, settings: &str, tmpdir: &str| {
-        let dump = format!(
-            "{settings}BEGIN TRANSACTION; CREATE TABLE c(a REFERENCES p);\n{children}\
-             CREATE TABLE p(a PRIMARY KEY); INSERT INTO p VALUES(1); COMMIT; SELECT count(*) FROM c;"
-        );
-        fs::write(dir.path().join("in"), dump).expect("written");
-        let mut shell = shell(&server, name);
-        shell
-            .current_dir(&dir)
-            .env("TMPDIR", dir.path().join(tmpdir));
-        shell.args(["-f", "in"]).outcome()
-    };
-    let loaded = (true, "45\n".to_owned());
-    assert_eq!(load("once", "PRAGMA foreign_keys=OFF;", "absent"), loaded);
-    assert_contains!(load("twice", "", "absent").1, "in:2: TMPDIR needs space");
-    assert_eq!(load("twice", "", "."), loaded);
-}
-
-#[test]
 fn failed_dump_names_its_line_and_the_advice_works() {
     let server = single(&[]);
     let dump = "BEGIN TRANSACTION;\nCREATE TABLE c(a REFERENCES p);\nINSERT INTO c VALUES(1), (2);\n\
                 CREATE TABLE p(a PRIMARY KEY);\nINSERT INTO p VALUES(1);\nCOMMIT;";
     let (_, said) = shell(&server, "app").arg(dump).outcome();
-    assert_contains!(
-        said,
-        "-c:6: FOREIGN KEY",
-        "row 2 of table c has no parent in p"
-    );
+    assert_contains!(said, "-c:3: no such table: main.p", "`dq-server import`");
     shell(&server, "app")
         .arg("\nBEGIN TRANSACTION;\nCREATE TABLE t(a);")
         .fails_with("-c:2: the transaction was not committed");
-    let advice = said.split('`').nth(1).expect("advice");
+    let advice = said.split('`').nth(3).expect("advice");
     shell(&server, "app").args([advice, dump]).succeeds();
     assert_eq!(content(&pool([&server], "app")), " c(1 2) p(1)");
 }

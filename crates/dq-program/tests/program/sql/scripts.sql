@@ -1,9 +1,9 @@
--- Scripts and their right results, for scripts.rs. What succeeded in 0.2.0 or 0.3.0 keeps its rows. Where those releases
--- disagree, sqlite3 with foreign keys on decides, except that a dump's child may precede its parent.
+-- Scripts and their right results, for scripts.rs. The shell behaves as `sqlite3 -bail` does with foreign keys on.
 --
 --   before:    SQL that prepares the database.
 --   next file  The shell gets the rest as another file.
 --   gives:     Whether the script succeeds, and each table with its rows.
+--   says:      A part of the shell's error.
 --   bail off:  The same after `.bail off`.
 --   load:      The same for `import` and /db/load, if it differs. They are atomic, and begin with foreign keys off.
 
@@ -51,7 +51,10 @@ PRAGMA writable_schema=OFF; COMMIT;
 CREATE TABLE changes(item); CREATE INDEX i ON changes(item);
 CREATE TRIGGER log AFTER INSERT ON p BEGIN INSERT INTO changes VALUES(last_insert_rowid()); END;
 INSERT INTO "p" VALUES(8);
--- gives: ok changes(8) f('fox') p(7 8)
+-- gives: fails
+-- says: dq-server import
+-- bail off: fails
+-- load: ok changes(8) f('fox') p(7 8)
 
 -- # A full-text table after a child that precedes its parent
 BEGIN TRANSACTION; CREATE TABLE c(p REFERENCES p); INSERT INTO "c" VALUES(1);
@@ -64,7 +67,9 @@ CREATE TABLE IF NOT EXISTS 'f_segments'(blockid INTEGER PRIMARY KEY, block BLOB)
 CREATE TABLE IF NOT EXISTS 'f_segdir'(level INTEGER,idx INTEGER,start_block INTEGER,leaves_end_block INTEGER,end_block INTEGER,root BLOB,PRIMARY KEY(level, idx));
 INSERT INTO f_segdir VALUES(0,0,0,0,'0 9',X'0003666f7803010200');
 PRAGMA writable_schema=OFF; COMMIT;
--- gives: ok c(1) f('fox') p(1)
+-- gives: fails
+-- says: dq-server import
+-- load: ok c(1) f('fox') p(1)
 
 -- # A virtual table and an orphan
 BEGIN TRANSACTION;
@@ -89,18 +94,9 @@ INSERT INTO sqlite_schema(type,name,tbl_name,rootpage,sql)VALUES('table','v','v'
 -- # A dump of Python
 BEGIN TRANSACTION; CREATE TABLE c(p REFERENCES p); INSERT INTO "c" VALUES(1);
 CREATE TABLE p(id INTEGER PRIMARY KEY); INSERT INTO "p" VALUES(1); COMMIT;
--- gives: ok c(1) p(1)
-
--- # The same with BEGIN
-BEGIN; CREATE TABLE c(p REFERENCES p); INSERT INTO "c" VALUES(1);
-CREATE TABLE p(id INTEGER PRIMARY KEY); INSERT INTO "p" VALUES(1); COMMIT;
--- gives: ok c(1) p(1)
-
--- # The same beside another table
--- before: CREATE TABLE mine(a);
-BEGIN TRANSACTION; CREATE TABLE c(p REFERENCES p); INSERT INTO "c" VALUES(1);
-CREATE TABLE p(id INTEGER PRIMARY KEY); INSERT INTO "p" VALUES(1); COMMIT;
--- gives: ok c(1) mine() p(1)
+-- gives: fails
+-- says: dq-server import
+-- load: ok c(1) p(1)
 
 -- # The same with an orphan
 BEGIN TRANSACTION; CREATE TABLE c(p REFERENCES p); INSERT INTO "c" VALUES(1);
@@ -113,33 +109,19 @@ BEGIN TRANSACTION; CREATE TABLE c(p REFERENCES p); INSERT INTO "c" VALUES(1);
 CREATE TABLE p(id INTEGER PRIMARY KEY); INSERT INTO "p" VALUES(1); INSERT INTO "p" VALUES(1); COMMIT;
 -- gives: fails
 
--- # The same in two files
-BEGIN TRANSACTION; CREATE TABLE c(p REFERENCES p); INSERT INTO "c" VALUES(1);
--- next file
-CREATE TABLE p(id INTEGER PRIMARY KEY); INSERT INTO "p" VALUES(1); COMMIT;
--- gives: ok c(1) p(1)
-
--- # Foreign keys hold after a second attempt
-BEGIN TRANSACTION; CREATE TABLE c(p REFERENCES p); INSERT INTO "c" VALUES(1);
-CREATE TABLE p(id INTEGER PRIMARY KEY); INSERT INTO "p" VALUES(1); COMMIT; INSERT INTO "c" VALUES(2);
--- gives: fails c(1) p(1)
--- load: ok c(1 2) p(1)
-
--- # Temporary tables and row ids outlast a second attempt
-CREATE TEMP TABLE x AS SELECT 3 AS a;
-BEGIN TRANSACTION; CREATE TABLE c(p REFERENCES p); INSERT INTO "c" VALUES(1);
-CREATE TABLE p(id INTEGER PRIMARY KEY); INSERT INTO "p" VALUES(1); COMMIT; INSERT INTO p SELECT a + last_insert_rowid() FROM x;
--- gives: ok c(1) p(1 4)
-
 -- # A parent's unique index comes last
 BEGIN TRANSACTION; CREATE TABLE p(a); INSERT INTO "p" VALUES(1);
 CREATE TABLE q(a REFERENCES p(a)); INSERT INTO "q" VALUES(1); CREATE UNIQUE INDEX i ON p(a); COMMIT;
--- gives: ok p(1) q(1)
+-- gives: fails
+-- says: dq-server import
+-- load: ok p(1) q(1)
 
 -- # A row refers to a later one
 BEGIN TRANSACTION; CREATE TABLE t(id PRIMARY KEY, boss REFERENCES t);
 INSERT INTO "t" VALUES(1,2); INSERT INTO "t" VALUES(2,2); COMMIT;
--- gives: ok t(1,2 2,2)
+-- gives: fails
+-- says: dq-server import
+-- load: ok t(1,2 2,2)
 
 -- # A deferred orphan
 BEGIN TRANSACTION; CREATE TABLE p(id INTEGER PRIMARY KEY);
@@ -152,7 +134,9 @@ BEGIN TRANSACTION;
 DROP TABLE IF EXISTS "c"; CREATE TABLE IF NOT EXISTS "c" ("p", FOREIGN KEY("p") REFERENCES "p"("id"));
 DROP TABLE IF EXISTS "p"; CREATE TABLE IF NOT EXISTS "p" ("id" INTEGER, PRIMARY KEY("id"));
 INSERT INTO "c" VALUES (1); INSERT INTO "p" VALUES (1); COMMIT;
--- gives: ok c(1) p(1)
+-- gives: fails
+-- says: dq-server import
+-- load: ok c(1) p(1)
 
 -- # The same over its tables
 -- before: CREATE TABLE p(id INTEGER PRIMARY KEY); CREATE TABLE c(p REFERENCES p); INSERT INTO "p" VALUES(5); INSERT INTO "c" VALUES(5);
@@ -160,7 +144,9 @@ BEGIN TRANSACTION;
 DROP TABLE IF EXISTS "c"; CREATE TABLE IF NOT EXISTS "c" ("p", FOREIGN KEY("p") REFERENCES "p"("id"));
 DROP TABLE IF EXISTS "p"; CREATE TABLE IF NOT EXISTS "p" ("id" INTEGER, PRIMARY KEY("id"));
 INSERT INTO "c" VALUES (1); INSERT INTO "p" VALUES (1); COMMIT;
--- gives: ok c(1) p(1)
+-- gives: fails c(5) p(5)
+-- says: dq-server import
+-- load: ok c(1) p(1)
 
 -- # The same with a duplicate
 -- before: CREATE TABLE p(id INTEGER PRIMARY KEY); CREATE TABLE c(p REFERENCES p); INSERT INTO "p" VALUES(5); INSERT INTO "c" VALUES(5);
@@ -184,7 +170,9 @@ BEGIN TRANSACTION; DROP TABLE p; CREATE TABLE p(id INTEGER PRIMARY KEY); INSERT 
 -- # An export of rows only
 -- before: CREATE TABLE p(id INTEGER PRIMARY KEY); CREATE TABLE c(p REFERENCES p); INSERT INTO "p" VALUES(5); INSERT INTO "c" VALUES(5);
 BEGIN TRANSACTION; INSERT INTO "c" VALUES(1); INSERT INTO "p" VALUES(1); COMMIT;
--- gives: ok c(1 5) p(1 5)
+-- gives: fails c(5) p(5)
+-- says: dq-server import
+-- load: ok c(1 5) p(1 5)
 
 -- # Rows alone, with a duplicate
 -- before: CREATE TABLE p(id INTEGER PRIMARY KEY); CREATE TABLE c(p REFERENCES p); INSERT INTO "p" VALUES(5); INSERT INTO "c" VALUES(5);
@@ -244,12 +232,6 @@ PRAGMA foreign_keys=OFF; BEGIN TRANSACTION; CREATE TABLE t(a); INSERT INTO t VAL
 BEGIN TRANSACTION; CREATE TABLE t(a NOT NULL); INSERT INTO "t" VALUES(1); UPDATE t SET a = 2;
 INSERT INTO "t" VALUES(NULL); INSERT INTO "t" VALUES(3); COMMIT; CREATE TABLE later(a);
 -- gives: fails
-
--- # A dump with a query gets no second attempt
-BEGIN TRANSACTION; CREATE TABLE c(p REFERENCES p); INSERT INTO "c" VALUES(1);
-CREATE TABLE p(id INTEGER PRIMARY KEY); INSERT INTO "p" VALUES(1); SELECT 1; COMMIT;
--- gives: fails
--- load: ok c(1) p(1)
 
 -- # A script after the end of a dump
 BEGIN TRANSACTION; CREATE TABLE gone(a); INSERT INTO "gone" VALUES(1); ROLLBACK; DROP TABLE gone;
@@ -316,12 +298,6 @@ PRAGMA encoding='UTF-16le';
 PRAGMA foreign_keys=OFF; BEGIN TRANSACTION; CREATE TABLE p(id INTEGER PRIMARY KEY); INSERT INTO p VALUES(7); COMMIT;
 CREATE TABLE t AS SELECT hex('a') a;
 -- gives: ok p(7) t('6100')
-
--- # The encoding and a second attempt
-PRAGMA encoding='UTF-16le';
-BEGIN TRANSACTION; CREATE TABLE c(p REFERENCES p); INSERT INTO "c" VALUES(1);
-CREATE TABLE p(id INTEGER PRIMARY KEY); INSERT INTO "p" VALUES(1); COMMIT; CREATE TABLE t AS SELECT hex('a') a;
--- gives: ok c(1) p(1) t('6100')
 
 -- # The header, whose auto_vacuum a node changes only with a VACUUM
 PRAGMA auto_vacuum=2; PRAGMA user_version=3;
