@@ -309,13 +309,12 @@ impl<'s, W: Write> Shell<'s, W> {
 
     fn run_lines(&mut self, name: &str, mut input: Text<impl Read>) -> io::Result<Next> {
         let mut splitter = Splitter::default();
-        let mut end = None;
         for number in 1.. {
             // Flush before blocking on input: the program at the other end of a pipe may be waiting for the effect.
-            if !input.buffer().contains(&end.unwrap_or(b'\n')) && self.run_queue(name)? == Next::End {
+            if !input.buffer().contains(&b'\n') && self.run_queue(name)? == Next::End {
                 return Ok(Next::End);
             }
-            let line = match read_line(&mut input, &mut end, splitter.pending()) {
+            let line = match read_line(&mut input, &splitter) {
                 Ok(Some(line)) => line,
                 Ok(None) => break,
                 Err(error) => {
@@ -325,7 +324,6 @@ impl<'s, W: Write> Shell<'s, W> {
                     return Ok(Next::End);
                 }
             };
-            splitter.line_end = end;
             if self.run_line(&mut splitter, &line, name, number)? == Next::End {
                 return Ok(Next::End);
             }

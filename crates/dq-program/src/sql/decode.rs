@@ -1,57 +1,70 @@
-//! Decodes input to UTF-8. Handles byte order marks and other encodings, and reports bytes that cannot be decoded.
+//! Decodes input to UTF-8, and refuses what is not text in its encoding.
+//!
+//! `encoding_rs_io` would put U+FFFD in place of a broken character, which valid text may also contain.
 
-use std::io::{self, BufReader, Read};
+use std::io::{self, BufRead, BufReader, Cursor, Read};
 
-use chardetng::{EncodingDetector, Iso2022JpDetection, Utf8Detection};
-use encoding_rs::{Decoder, DecoderResult, Encoding, UTF_8, UTF_16BE, UTF_16LE};
+use encoding_rs::{Decoder, DecoderResult, Encoding, UTF_8};
+
+use super::splitter::BOM;
 
 /// Bytes per read.
 const CHUNK: usize = 64 << 10;
 
-/// Already decoded bytes that are kept for error messages: the length of the longest character.
-const KEPT: usize = 4;
+/// What the user can do about input that is refused.
+struct Advice {
+    malformed: &'static str,
+    nul: &'static str,
+}
 
-/// Maximum UTF-8 bytes per input byte, in any encoding.
-const GROWTH: usize = 3;
+const USE_OPTION: Advice = Advice {
+    malformed: "name the file's encoding, as in --encoding windows-1252",
+    nul: "for UTF-16, add --encoding utf-16le or utf-16be; if it is CSV data, add --encoding utf-8",
+};
+
+const CONVERT: Advice = Advice {
+    malformed: "convert the file from its encoding, as in `iconv -f windows-1252 -t utf-8`",
+    nul: "convert UTF-16 with `iconv -f utf-16le -t utf-8`, or from utf-16be",
+};
+
+/// SQLite stores text unchecked, so a dump may mix encodings.
+const MIXED_DUMP: &str =
+    "if this is a dump of sqlite3, run `sqlite3 FILE < DUMP`, then `dq-server import FILE`";
 
 /// Buffered, decoded input.
 pub(crate) type Text<R> = BufReader<Source<R>>;
 
-/// A decoding reader. A byte order mark overrides the encoding, and is dropped.
+/// A decoding reader. It fails only after all text before the error has been read, so that its caller knows the line.
 pub(crate) struct Source<R> {
-    input: R,
-    decoder: Decoder,
-    /// The encoding that the user chose.
-    named: Option<&'static Encoding>,
-    /// The bytes read, and how many of them have been decoded.
-    raw: Vec<u8>,
-    done: usize,
-    /// Decoded text, and how much of it has been consumed.
-    text: Vec<u8>,
-    taken: usize,
-    /// Nothing is left to read.
-    ended: bool,
-    /// Nothing has been read yet.
-    fresh: bool,
+    input: BufReader<R>,
+    /// `None` after the end of the input.
+    decoder: Option<Decoder>,
+    /// UTF-16 without a byte order mark can be valid UTF-8 with NULs, so they are data only if the user has named UTF-8.
+    allows_nul: bool,
+    advice: &'static Advice,
+    decoded: Cursor<Vec<u8>>,
     /// Why the rest cannot be decoded.
     broken: Option<String>,
 }
 
-/// Wraps an input in a decoder. The default encoding is UTF-8, or that of a byte order mark.
+/// Decodes input for which the user can name an encoding. The default is UTF-8, and a byte order mark overrides either.
 pub(crate) fn text<R: Read>(input: R, encoding: Option<&'static Encoding>) -> Text<R> {
     let source = Source {
-        input,
-        decoder: encoding.unwrap_or(UTF_8).new_decoder(),
-        named: encoding,
-        raw: Vec::new(),
-        done: 0,
-        text: Vec::new(),
-        taken: 0,
-        ended: false,
-        fresh: true,
+        input: BufReader::with_capacity(CHUNK, input),
+        decoder: Some(encoding.unwrap_or(UTF_8).new_decoder()),
+        allows_nul: encoding == Some(UTF_8),
+        advice: &USE_OPTION,
+        decoded: Cursor::default(),
         broken: None,
     };
     BufReader::with_capacity(CHUNK, source)
+}
+
+/// Like [`text`], where there is no option for the encoding.
+pub(crate) fn text_without_option<R: Read>(input: R) -> Text<R> {
+    let mut text = text(input, None);
+    text.get_mut().advice = &CONVERT;
+    text
 }
 
 /// Returns the encoding with this name.
@@ -61,112 +74,65 @@ pub(crate) fn encoding(name: &str) -> Result<&'static Encoding, String> {
     })
 }
 
+/// The message for a file that [`utf8`] refuses.
+pub(crate) const NOT_UTF8: &str = "this is not UTF-8: save the file as UTF-8";
+
+/// Returns the text of a file of settings, without a byte order mark.
+///
+/// # Errors
+/// The number of the first line that is not UTF-8, or has a NUL.
+pub(crate) fn utf8(bytes: &[u8]) -> Result<&str, usize> {
+    let valid = bytes.utf8_chunks().next().map_or("", |chunk| chunk.valid());
+    let text = valid.split_once('\0').map_or(valid, |(before, _)| before);
+    if text.len() < bytes.len() {
+        return Err(text.split('\n').count());
+    }
+    Ok(text.trim_start_matches(BOM))
+}
+
 impl<R: Read> Read for Source<R> {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
-        while self.taken == self.text.len() {
+        while self.decoded.fill_buf()?.is_empty() {
             if let Some(reason) = &self.broken {
                 return Err(io::Error::new(io::ErrorKind::InvalidData, reason.clone()));
             }
-            if self.ended && self.done == self.raw.len() {
-                return Ok(0);
+            let Some(decoder) = &mut self.decoder else {
+                break;
+            };
+            let raw = self.input.fill_buf()?;
+            let room = decoder.max_utf8_buffer_length_without_replacement(raw.len());
+            let mut text = vec![0; room.expect("a chunk is small")];
+            let (result, read, written) =
+                decoder.decode_to_utf8_without_replacement(raw, &mut text, raw.is_empty());
+            text.truncate(written);
+            if !self.allows_nul && text.contains(&0) {
+                text = text.into_iter().take_while(|byte| *byte != 0).collect();
+                let reason = format!("there is a NUL byte: {}", self.advice.nul);
+                self.broken = other_format(raw).or(Some(reason));
+            } else if let DecoderResult::Malformed(length, behind) = result {
+                // The character may have begun in the previous chunk.
+                let at = read.checked_sub(usize::from(length + behind));
+                let byte = at.map_or("this".to_owned(), |at| format!("byte 0x{:02X}", raw[at]));
+                let (used, advice) = (decoder.encoding().name(), self.advice.malformed);
+                let reason = format!("{byte} is not {used}: {advice}; {MIXED_DUMP}");
+                self.broken = other_format(raw).or(Some(reason));
             }
-            if self.done == self.raw.len() {
-                self.fill()?;
-            }
-            if self.broken.is_none() {
-                self.decode();
-            }
+            self.decoder.take_if(|_| raw.is_empty());
+            self.input.consume(read);
+            self.decoded = Cursor::new(text);
         }
-        let count = into.len().min(self.text.len() - self.taken);
-        into[..count].copy_from_slice(&self.text[self.taken..self.taken + count]);
-        self.taken += count;
-        Ok(count)
+        self.decoded.read(into)
     }
 }
 
-impl<R: Read> Source<R> {
-    fn fill(&mut self) -> io::Result<()> {
-        // An error message may need a byte from the end of the previous chunk.
-        let kept = self.raw.len().min(KEPT);
-        self.raw.drain(..self.raw.len() - kept);
-        self.raw.extend_from_slice(&[0; CHUNK]);
-        self.done = kept;
-        let count = loop {
-            match self.input.read(&mut self.raw[kept..]) {
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                read => break read,
-            }
-        };
-        self.raw.truncate(kept + count.as_ref().unwrap_or(&0));
-        self.ended = count? == 0;
-        let is_first = std::mem::take(&mut self.fresh);
-        if is_first && self.raw.starts_with(&crate::gzip::MAGIC) {
-            self.broken = Some("this is a gzip file: decompress it with gunzip or zcat".to_owned());
-        } else if is_first && self.raw.starts_with(dq_wire::sqlite_header::MAGIC) {
-            self.broken =
-                Some("this is an SQLite file: load it with `dq-server import`".to_owned());
-        } else if is_first && self.named.is_none() {
-            self.broken = unmarked_utf16(&self.raw).map(|found| {
-                let name = found.name().to_ascii_lowercase();
-                format!("this looks like {name}: add --encoding {name}")
-            });
-        }
-        Ok(())
-    }
-
-    fn decode(&mut self) {
-        self.taken = 0;
-        self.text = vec![0; self.raw.len() * GROWTH + 16];
-        let raw = &self.raw[self.done..];
-        let (result, read, written) =
-            self.decoder
-                .decode_to_utf8_without_replacement(raw, &mut self.text, self.ended);
-        self.done += read;
-        self.text.truncate(written);
-        if let DecoderResult::Malformed(length, behind) = result {
-            let at = self
-                .done
-                .saturating_sub(usize::from(length) + usize::from(behind));
-            self.broken = Some(self.complaint(at));
-        }
-    }
-
-    /// Returns the message for a byte that cannot be decoded.
-    fn complaint(&self, at: usize) -> String {
-        let used = self.decoder.encoding();
-        let byte = self.raw.get(at).copied().unwrap_or_default();
-        let reason = format!("byte 0x{byte:02X} is not {}", used.name());
-        if used != UTF_8 {
-            return reason;
-        }
-        let mut detector = EncodingDetector::new(Iso2022JpDetection::Deny);
-        detector.feed(&self.raw, true);
-        let likely = detector.guess(None, Utf8Detection::Deny).name();
-        let likely = likely.to_ascii_lowercase();
-        let remedy = match self.named {
-            Some(_) => format!("convert it with `iconv -f {likely} -t utf-8`"),
-            None => format!("add --encoding {likely}"),
-        };
-        format!(
-            "{reason}: if this is a dump of sqlite3, run `sqlite3 FILE < DUMP`, then `dq-server import FILE`; \
-             if all of it is {likely}, {remedy}"
-        )
-    }
-}
-
-/// Detects UTF-16 without a byte order mark, in which every other byte of ordinary text is zero.
-fn unmarked_utf16(raw: &[u8]) -> Option<&'static Encoding> {
-    let zeros = |offset| {
-        let bytes = raw.iter().skip(offset).step_by(2);
-        bytes.filter(|byte| **byte == 0).count()
-    };
-    let (even, odd) = (zeros(0), zeros(1));
-    let most = raw.len() / 2 * 3 / 4;
-    match () {
-        () if most == 0 || Encoding::for_bom(raw).is_some() => None,
-        () if odd >= most && even == 0 => Some(UTF_16LE),
-        () if even >= most && odd == 0 => Some(UTF_16BE),
-        () => None,
+/// Returns what to do with undecodable input that `import` would take.
+fn other_format(raw: &[u8]) -> Option<String> {
+    if raw.starts_with(&crate::gzip::MAGIC) {
+        Some("this is a gzip file: decompress it with gunzip or zcat".to_owned())
+    } else if raw.starts_with(dq_wire::sqlite_header::MAGIC) {
+        Some("this is an SQLite file: load it with `dq-server import`".to_owned())
+    } else {
+        None
     }
 }
 
@@ -178,7 +144,7 @@ mod tests {
         let encoding = encoding.map(|name| super::encoding(name).expect("a known name"));
         let mut all = String::new();
         let read = text(Slow(bytes), encoding).read_to_string(&mut all);
-        read.map_err(|error| error.to_string())?;
+        read.map_err(|error| format!("{all}|{error}"))?;
         Ok(all)
     }
 
@@ -198,6 +164,7 @@ mod tests {
             (b"\xEF\xBB\xBFa\xC3\xA4", "aä"),
             (b"\xFF\xFEa\0\xE4\0", "aä"),
             (b"\xFE\xFF\0a\0\xE4", "aä"),
+            (b"\xFF\xFE\xFD\xFF", "\u{fffd}"),
             (b"", ""),
             (b"\xEF\xBB\xBF", ""),
         ] {
@@ -206,10 +173,10 @@ mod tests {
     }
 
     #[test]
-    fn other_encodings_are_named_and_read_on_request() {
+    fn other_encodings_are_read_on_request() {
         let text = b"Stra\xDFe, M\xFCnchen, \x80 5";
         let error = read(text, None).expect_err("not UTF-8");
-        assert!(error.starts_with("byte 0xDF is not UTF-8"), "{error}");
+        assert!(error.starts_with("Stra|this is not UTF-8"), "{error}");
         let named = read(text, Some("cp1252"));
         assert_eq!(named.as_deref(), Ok("Straße, München, € 5"));
         assert_eq!(read(b"a\0b\0", Some("utf-16le")).as_deref(), Ok("ab"));
@@ -218,15 +185,32 @@ mod tests {
     #[test]
     fn invalid_bytes_are_refused() {
         let error = read(b"a\0b\0\0\xD8c\0", Some("utf-16le")).expect_err("half a character");
-        assert!(error.contains("is not UTF-16LE"), "{error}");
+        assert!(error.starts_with("ab|this is not UTF-16LE"), "{error}");
+        assert!(read(b"\x82\xA0\x82 ", Some("shift_jis")).is_err());
         assert!(read(b"a\xC3", None).is_err(), "the end is missing");
     }
 
     #[test]
-    fn utf16_without_bom_is_detected() {
-        assert_eq!(unmarked_utf16(b"i\0d\0,\0\xE4\0"), Some(UTF_16LE));
-        assert_eq!(unmarked_utf16(b"\0i\0d\0,"), Some(UTF_16BE));
-        assert_eq!(unmarked_utf16(b"id,name"), None);
-        assert_eq!(unmarked_utf16(b"\0\0\0\0"), None);
+    fn nul_is_data_only_in_named_utf8() {
+        for (bytes, encoding) in [
+            (&b"i\0d\0"[..], None),
+            (b"\0i\0d", None),
+            (b"i\0d\0", Some("cp1252")),
+            // UTF-32, whose mark begins with that of UTF-16.
+            (b"\xFF\xFE\0\0i\0\0\0", None),
+        ] {
+            let error = read(bytes, encoding).expect_err("it has a NUL");
+            assert!(error.contains("--encoding utf-16le"), "{error}");
+        }
+        assert_eq!(read(b"a\0b", Some("utf-8")).as_deref(), Ok("a\0b"));
+    }
+
+    #[test]
+    fn settings_are_utf8() {
+        assert_eq!(utf8(b"\xEF\xBB\xBFa\n\xC3\xA4"), Ok("a\nä"));
+        assert_eq!(utf8(b""), Ok(""));
+        assert_eq!(utf8(b"a\n\xE4"), Err(2));
+        assert_eq!(utf8(b"\xFF\xFEa\0"), Err(1));
+        assert_eq!(utf8(b"a\0\n\0"), Err(1));
     }
 }

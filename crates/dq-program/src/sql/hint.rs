@@ -3,15 +3,6 @@
 use super::classify::{is_named, switch, tokens};
 use super::splitter::{begins_with, words};
 
-/// Characters that word processors and web pages substitute for spaces and quotes. SQLite treats them as letters.
-const TYPOGRAPHIC: [(char, &str); 5] = [
-    ('\u{a0}', "a no-break space"),
-    ('\u{2018}', "a typographic quote"),
-    ('\u{2019}', "a typographic quote"),
-    ('\u{201c}', "a typographic quote"),
-    ('\u{201d}', "a typographic quote"),
-];
-
 /// The hint for a statement that [writes to the schema](writes_schema).
 const WRITES_SCHEMA: &str = "a dump that writes to the schema needs a database of its own: load it with `dq-server import --database NEW FILE`";
 
@@ -31,10 +22,7 @@ pub(crate) fn of(sql: &str) -> Option<String> {
     if writes_schema(sql) {
         return Some(WRITES_SCHEMA.to_owned());
     }
-    let is_there = |(sign, _): &(char, &str)| words(sql).any(|word| word.contains(*sign));
-    let (sign, name) = TYPOGRAPHIC.into_iter().find(is_there)?;
-    let code = u32::from(sign);
-    Some(format!(
-        "it has {name} (U+{code:04X}): replace it with a plain one"
-    ))
+    // SQLite takes it for a letter, and in its message it looks like a space.
+    let has_it = words(sql).any(|word| word.contains('\u{a0}'));
+    has_it.then(|| "it has a no-break space (U+00A0): replace it with a plain one".to_owned())
 }

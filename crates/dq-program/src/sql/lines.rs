@@ -1,46 +1,30 @@
-//! Reads input line by line, with any line endings.
+//! Reads the lines of a script.
 
 use std::io::{self, BufRead, Read};
 
 use super::STATEMENT_BYTES_MAX;
+use super::splitter::Splitter;
 
-/// Detects the line terminator: a line feed, or a carriage return in classic Mac files.
-fn end_of_lines(input: &mut impl BufRead) -> io::Result<u8> {
-    let start = input.fill_buf()?;
-    let returned = start.iter().position(|byte| *byte == b'\r');
-    let is_within = returned.is_some_and(|at| at + 1 < start.len());
-    Ok(if is_within && !start.contains(&b'\n') {
-        b'\r'
-    } else {
-        b'\n'
-    })
-}
-
-/// Returns the next line without its terminator `end`, which is detected on the first call. The line and the `pending`
-/// bytes together may not exceed [`STATEMENT_BYTES_MAX`].
+/// Returns the next line for a splitter, without its line feed. The line and the splitter's incomplete statement
+/// together may not exceed [`STATEMENT_BYTES_MAX`].
 pub(crate) fn read_line(
     input: &mut impl BufRead,
-    end: &mut Option<u8>,
-    pending: usize,
+    splitter: &Splitter,
 ) -> io::Result<Option<String>> {
-    let end = match *end {
-        Some(end) => end,
-        None => *end.insert(end_of_lines(input)?),
-    };
-    let available = (*STATEMENT_BYTES_MAX + 1).saturating_sub(pending);
+    let refuse = |why: &str| Err(io::Error::new(io::ErrorKind::InvalidData, why));
+    let available = (*STATEMENT_BYTES_MAX + 1).saturating_sub(splitter.pending());
+    // The limit may fall within a character.
     let mut line = Vec::new();
-    let length = input.take(available as u64).read_until(end, &mut line)?;
-    if length == available && line.last() != Some(&end) {
+    let length = input.take(available as u64).read_until(b'\n', &mut line)?;
+    if line.pop_if(|last| *last == b'\n').is_none() && length == available {
         let mib = *STATEMENT_BYTES_MAX >> 20;
-        let text = format!("a statement has more than {mib} MiB");
-        return Err(io::Error::new(io::ErrorKind::InvalidData, text));
+        return refuse(&format!("a statement has more than {mib} MiB"));
     }
-    if length == 0 {
-        return Ok(None);
+    let line = String::from_utf8(line).map_err(io::Error::other)?;
+    if splitter.needs_line_feeds(&line) {
+        return refuse(
+            "a carriage return alone does not end a comment or a command: save the file with LF or CR LF line endings",
+        );
     }
-    if line.last() == Some(&end) {
-        line.pop();
-    }
-    let not_text = |_| io::Error::new(io::ErrorKind::InvalidData, "the text is not UTF-8");
-    String::from_utf8(line).map(Some).map_err(not_text)
+    Ok((length > 0).then_some(line))
 }

@@ -48,10 +48,10 @@ pub(crate) fn statements(
     input: impl Read,
     mut f: impl FnMut(Statement) -> Result<()>,
 ) -> Result<()> {
-    let mut input = decode::text(input, Some(encoding_rs::UTF_8));
-    let (mut splitter, mut end) = (Splitter::default(), None);
+    let mut input = decode::text_without_option(input);
+    let mut splitter = Splitter::default();
     for number in 1.. {
-        let line = read_line(&mut input, &mut end, splitter.pending());
+        let line = read_line(&mut input, &splitter);
         let Some(line) = line.map_err(|error| format!("line {number}: {error}"))? else {
             break;
         };
@@ -61,7 +61,6 @@ pub(crate) fn statements(
         {
             continue;
         }
-        splitter.line_end = end;
         splitter.push(number, &line);
         while let Some(statement) = splitter.next() {
             f(statement)?;

@@ -31,20 +31,12 @@ pub(crate) struct Splitter {
     /// The delimiter that closes the quote or comment around `at`.
     until: Option<&'static str>,
     state: ScanState,
-    /// The input's line terminator, if known.
-    pub(crate) line_end: Option<u8>,
 }
 
 impl Splitter {
     /// Adds a line, without its terminator. The previous line must have been scanned completely.
     pub(crate) fn push(&mut self, number: usize, line: &str) {
         self.line = number;
-        // Inside quotes, the previous line's terminator is data and must be preserved.
-        if self.line_end == Some(b'\r') && self.until.is_some_and(|end| !matches!(end, "\n" | "*/"))
-        {
-            self.text.pop();
-            self.text.push('\r');
-        }
         // Finished statements are removed once per line, not one by one.
         let keep = self.begins.map_or(self.at, |(start, _)| start);
         self.text.drain(..keep);
@@ -100,6 +92,23 @@ impl Splitter {
     /// Returns whether no statement has begun, so that a line may be a command.
     pub(crate) fn is_empty(&self) -> bool {
         self.begins.is_none() && self.until.is_none()
+    }
+
+    /// Returns whether the next line has a carriage return where only a line feed ends a line: in a `--` comment, or next
+    /// to a command. The comment would hide the rest of a script whose lines end that way.
+    pub(crate) fn needs_line_feeds(&self, line: &str) -> bool {
+        let line = line.trim_start_matches(BOM).trim();
+        if !line.contains('\r') {
+            return false;
+        }
+        let after = |end| line.split_once(end).map_or("", |(_, rest)| rest);
+        let rest = self.until.map_or(line, after);
+        self.is_empty() && line.starts_with(['.', '#'])
+            || sql::lexemes(rest.as_bytes()).any(|(lexeme, span)| match lexeme {
+                Lexeme::Comment("\n") => rest[span].contains('\r'),
+                Lexeme::Other(b'.' | b'#') => rest[..span.start].ends_with('\r'),
+                _ => false,
+            })
     }
 
     /// Returns the size of the incomplete statement, in bytes.
@@ -189,6 +198,26 @@ mod tests {
         assert_eq!(found("/* a */ rollback -- b\nto x;y"), "rollback to x y");
         assert_eq!(found("SELECT 'it''s',[a b]+1 FROM t"), "SELECT 1 FROM t");
         assert_eq!(found("-- a"), "");
+    }
+
+    #[test]
+    fn carriage_return_matters_only_in_comments_and_commands() {
+        for (before, line, needs) in [
+            ("", "-- a\rb;", true),
+            ("DELETE FROM t", "-- a\rWHERE b;", true),
+            ("", "# a\rb;", true),
+            ("", ".print a\rb;", true),
+            ("", "a;\r.tables", true),
+            ("'a", "' -- b\rc", true),
+            ("", "a; -- b\r", false),
+            ("", "a,\rb;\rc /* -- \r */ '-- \r.';", false),
+            ("'a", "# -- b\rc'", false),
+        ] {
+            let mut splitter = Splitter::default();
+            splitter.push(1, before);
+            assert_eq!(splitter.next(), None);
+            assert_eq!(splitter.needs_line_feeds(line), needs, "{line:?}");
+        }
     }
 
     #[test]

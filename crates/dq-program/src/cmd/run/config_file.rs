@@ -19,6 +19,7 @@ use clap::{Arg, ArgAction, ArgMatches, Command};
 use toml::de::{DeTable, DeValue};
 
 use crate::cmd::running;
+use crate::sql::decode::{self, NOT_UTF8};
 
 /// The command that has a configuration file, and the option that names the file.
 const COMMAND: &str = "run";
@@ -170,18 +171,12 @@ pub(crate) fn strings(file: &Path) -> Result<BTreeMap<String, String>, String> {
     Ok(strings)
 }
 
-/// Reads a file as UTF-8, or in the encoding of its byte order mark.
 fn text(path: &Path) -> Result<String, String> {
     let file = path.display();
     let bytes = std::fs::read(path)
         .map_err(|error| format!("cannot read the configuration file {file}: {error}"))?;
-    let (text, encoding, is_malformed) = encoding_rs::UTF_8.decode(&bytes);
-    if is_malformed {
-        let at = text.find(char::REPLACEMENT_CHARACTER).unwrap_or(0);
-        let (line, encoding) = (line(&text, at), encoding.name());
-        bail!("{file}:{line}: this is not {encoding}: save the file as UTF-8");
-    }
-    Ok(text.into_owned())
+    let text = decode::utf8(&bytes).map_err(|line| format!("{file}:{line}: {NOT_UTF8}"))?;
+    Ok(text.to_owned())
 }
 
 fn table<'t>(path: &Path, text: &'t str) -> Result<DeTable<'t>, String> {
@@ -437,10 +432,11 @@ mod tests {
     }
 
     #[test]
-    fn file_may_be_utf16_but_not_latin1() {
+    fn file_in_another_encoding_is_refused() {
         let file = tempfile::NamedTempFile::new().expect("a file");
         std::fs::write(&file, b"\xFF\xFE#\0\xFC\0").expect("written");
-        assert_eq!(text(file.path()).as_deref(), Ok("#ü"));
+        let why = text(file.path()).expect_err("UTF-16");
+        assert!(why.contains(":1: this is not UTF-8"), "{why}");
         std::fs::write(&file, b"\n#\xFC").expect("written");
         let why = text(file.path()).expect_err("not UTF-8");
         assert!(why.contains(":2: this is not UTF-8"), "{why}");

@@ -1,4 +1,6 @@
 //! Start-up and shutdown notifications for systemd, as specified in `sd_notify(3)`.
+//!
+//! The crate `sd-notify` cannot send to an abstract socket, which `NOTIFY_SOCKET` may name.
 
 use std::ffi::OsStr;
 use std::io;

@@ -5,6 +5,7 @@
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, OnceLock};
 
+use crate::sql::decode::{self, NOT_UTF8};
 use ring::hmac::{self, Key, Tag};
 use serde::Deserialize;
 use serde_json::error::Category;
@@ -212,8 +213,8 @@ impl Users {
     /// # Errors
     /// What is wrong, and where.
     pub(super) fn parse(json: &[u8], key: &Key, previous: &Users) -> Result<Users, String> {
-        let json = json.strip_prefix("\u{feff}".as_bytes()).unwrap_or(json);
-        let entries: Vec<Entry> = serde_json::from_slice(json).map_err(|error| {
+        let json = decode::utf8(json).map_err(|line| format!("line {line}: {NOT_UTF8}"))?;
+        let entries: Vec<Entry> = serde_json::from_str(json).map_err(|error| {
             if error.classify() != Category::Data {
                 return error.to_string();
             }
@@ -317,6 +318,7 @@ mod tests {
         let costly = format!(r#""password": "$2b$31$777{}""#, ".".repeat(50));
         for (json, wanted) in [
             (String::new(), "line 1 column 0"),
+            ("[\0]\0".to_owned(), "line 1: this is not UTF-8"),
             (r#"["a:777"]"#.to_owned(), "line 1 column 8"),
             (r#"[{"password": "777"}]"#.to_owned(), "line 1"),
             (

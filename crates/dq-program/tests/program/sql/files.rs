@@ -4,6 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
+use dq_blackbox::program::{Run, dq_server};
 use dq_blackbox::servers::Kind;
 use dq_blackbox::{assert_contains, or_return, testutil};
 
@@ -159,8 +160,14 @@ fn import_rejects_ambiguous_files_and_suggests_an_option() {
             "1\n2 ü",
         ),
         (
+            b"a\n1\n\0\n",
+            "line 3, column 1",
+            "--encoding utf-8",
+            "1\n\0",
+        ),
+        (
             b"a\0,\0b\0\n\x001\0,\x002\0",
-            "looks like utf-16le",
+            "line 1, column 2: there is a NUL",
             "--encoding utf-16le",
             "1|2",
         ),
@@ -229,7 +236,6 @@ fn errors_name_causes_that_sqlite_does_not() {
     let server = testutil::single(&[]);
     for (sql, cause) in [
         ("-- From a web page.\nSELECT\u{a0}1", "a no-break space"),
-        ("SELECT \u{2018}a\u{2019}", "a typographic quote"),
         ("PRAGMA writable_schema=ON", "dq-server import"),
     ] {
         let (code, _, said) = run(shell(&server, "causes").args(["-c", sql]), "");
@@ -247,7 +253,6 @@ fn sql_files_are_read_in_any_saved_form() {
     for (form, content, options) in [
         ("clean", text.into(), &[][..]),
         ("CR LF", text.replace('\n', "\r\n").into(), &[]),
-        ("CR", text.replace('\n', "\r").into(), &[]),
         ("a byte order mark", with_mark(text).into(), &[]),
         ("UTF-16", utf16(&with_mark(text)), &[]),
         (
@@ -264,10 +269,43 @@ fn sql_files_are_read_in_any_saved_form() {
         let got = run(command.args(options).arg("-f").arg(&file), "");
         assert_eq!(got, (0, "ü\n".to_owned(), String::new()), "{form}");
     }
-    fs::write(&file, latin(text)).expect("written");
-    let (code, printed, said) = run(shell(&server, "sql").arg("-f").arg(&file), "");
-    assert_eq!((code, printed.as_str()), (1, ""));
-    assert_contains!(said, "a.sql:1: byte 0xF6", "--encoding windows-1252");
+}
+
+#[test]
+fn unreadable_sql_is_refused_with_its_line_and_a_remedy() {
+    let server = testutil::single(&[]);
+    let file = tempfile::NamedTempFile::new().expect("a file");
+    let text = "BEGIN; CREATE TABLE t(a); -- one\nINSERT INTO t VALUES('ö');\nCOMMIT;\n";
+    let mut half = utf16(&with_mark(text));
+    let at = half.iter().position(|byte| *byte == 0xF6).expect("an ö");
+    half[at + 1] = 0xD8;
+    let returns = text.replace('\n', "\r").into_bytes();
+    for (content, cause, option, conversion) in [
+        (
+            latin(text),
+            "2: byte 0xF6",
+            "--encoding windows-1252",
+            "-f windows-1252",
+        ),
+        (
+            utf16(text),
+            "1: there is a NUL",
+            "--encoding utf-16le",
+            "-f utf-16le",
+        ),
+        (half, "2: byte 0xF6 is not UTF-16LE", "--encoding", "iconv"),
+        (returns, "1: a carriage return", "LF", "LF"),
+    ] {
+        fs::write(&file, content).expect("written");
+        let (succeeds, said) = shell(&server, "app").arg("-f").arg(file.path()).outcome();
+        assert!(!succeeds);
+        assert_contains!(said, cause, option);
+        let mut import = dq_server(["import", "--database=app", "--server", server.address()]);
+        let (succeeds, said) = import.arg(file.path()).outcome();
+        assert!(!succeeds);
+        assert_contains!(said, cause, conversion);
+        assert_eq!(run(&mut shell(&server, "app"), ".tables").1, "");
+    }
 }
 
 #[test]
