@@ -1,54 +1,47 @@
 //! The kernel's requests: keeps the open handles, and passes each request on to the tree or to its handle.
 
-use std::collections::HashMap;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{FileExt, symlink};
+use std::os::unix::fs::FileExt;
 use std::path::Path;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
 
 use fuser::{
-    Errno, FileHandle, FileType, Filesystem, FopenFlags, Generation, INodeNo, InitFlags,
+    Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags, INodeNo, InitFlags,
     KernelConfig, LockOwner, LockType, Mode, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate,
     ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyLock, ReplyOpen, ReplyStatfs,
     ReplyWrite, Request, RequestId, SecurityContext, SetAttr, WriteFlags,
 };
 use nix::fcntl::{FallocateFlags, fallocate};
-use nix::sys::stat::{self, SFlag, mknod};
 
 use crate::blocking::{Blocking, Wait};
 use crate::connection::{DATABASE_HEADER_SIZE, Lock, PENDING, SHARED};
+use crate::handles::{Handles, Listings};
 use crate::inode::{Node, Part};
-use crate::local::{errno, type_bits};
+use crate::local::{self, NewFile, errno};
 use crate::local_locks::LocalLocks;
-use crate::reply::{Entry, Reply};
+use crate::reply::{Entry, Opened, Reply};
 use crate::tree::{Handle, NOT_SQLITE, Tree, may_be_sqlite};
 use crate::view::LockRequest;
-use crate::{Result, copies, lock};
+use crate::{Result, copies};
 
 pub(crate) struct Requests {
     tree: Arc<Tree>,
     locks: Arc<LocalLocks>,
-    handles: Arc<Handles>,
+    handles: Arc<Handles<Handle>>,
+    listings: Listings,
     blocking: Blocking,
 }
 
-#[derive(Default)]
-struct Handles {
-    open: Mutex<HashMap<FileHandle, Handle>>,
-    last: AtomicU64,
-}
-
-impl Handles {
-    fn register(&self, handle: Handle, flags: i32) -> (FileHandle, FopenFlags) {
+impl Handles<Handle> {
+    fn register(&self, handle: Handle, flags: i32) -> Opened {
         let options = match &handle {
             Handle::Local(_, file) if may_become_database(file, flags) => {
                 FopenFlags::FOPEN_DIRECT_IO
             }
-            Handle::Local(..) | Handle::Directory(_) => FopenFlags::empty(),
+            Handle::Local(..) => FopenFlags::empty(),
             // Of a connection's files, only the database needs to hear that it was closed.
             Handle::Connection(_, Part::Database) => FopenFlags::FOPEN_DIRECT_IO,
             Handle::Connection(_, Part::Index) => FopenFlags::FOPEN_NOFLUSH,
@@ -56,17 +49,7 @@ impl Handles {
                 FopenFlags::FOPEN_DIRECT_IO | FopenFlags::FOPEN_NOFLUSH
             }
         };
-        let id = FileHandle(self.last.fetch_add(1, Relaxed) + 1);
-        self.set(id, handle);
-        (id, options)
-    }
-
-    fn set(&self, id: FileHandle, handle: Handle) {
-        lock(&self.open).insert(id, handle);
-    }
-
-    fn remove(&self, id: FileHandle) -> Option<Handle> {
-        lock(&self.open).remove(&id)
+        (self.insert(handle), options)
     }
 }
 
@@ -76,6 +59,7 @@ impl Requests {
             tree: Arc::new(tree),
             locks: Arc::default(),
             handles: Arc::default(),
+            listings: Listings::default(),
             blocking: Blocking::default(),
         }
     }
@@ -94,27 +78,9 @@ impl Requests {
         });
     }
 
-    fn handle(&self, id: FileHandle) -> Result<Handle> {
-        lock(&self.handles.open)
-            .get(&id)
-            .cloned()
-            .ok_or(Errno::EBADF)
-    }
-
-    fn make(
-        &self,
-        parent: INodeNo,
-        name: &OsStr,
-        owner: Owner,
-        mode: u32,
-        make: impl FnOnce(&Path) -> io::Result<()>,
-    ) -> Result<Entry> {
-        Ok(self
-            .tree
-            .local()
-            .create(Node::of(parent).local()?, name, owner, mode, make)?
-            .0
-            .into())
+    fn make(&self, parent: INodeNo, name: &OsStr, owner: Owner, new: NewFile<'_>) -> Result<Entry> {
+        let parent = Node::of(parent).local()?;
+        self.tree.local().make(parent, name, owner, new).map(entry)
     }
 
     /// The error for a change through a handle that only reads.
@@ -126,14 +92,6 @@ impl Requests {
                 .refuse(&snapshot.database.name, NOT_SQLITE),
             _ => Errno::EBADF,
         }
-    }
-
-    fn entries(&self, inode: INodeNo, id: FileHandle, offset: u64, caller: u32) -> Result<Handle> {
-        if offset == 0 {
-            let entries = Arc::new(self.tree.list(Node::of(inode), caller)?);
-            self.handles.set(id, Handle::Directory(entries));
-        }
-        self.handle(id)
     }
 }
 
@@ -160,9 +118,11 @@ impl Filesystem for Requests {
     fn lookup(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         let (parent, name, caller) = (Node::of(parent), name.to_owned(), request.pid());
         self.serve(request, wait_for(parent), reply, move |tree| {
-            let mut entry = Entry::from(tree.look_up(parent, &name, caller)?);
-            entry.is_stable &= !tree.counts_lookups(Node::of(entry.attributes.ino));
-            Ok(entry)
+            let mut found = entry(tree.look_up(parent, &name, caller)?);
+            if tree.counts_lookups(Node::of(found.attributes.ino)) {
+                found.name_lifetime = Duration::ZERO;
+            }
+            Ok(found)
         });
     }
 
@@ -175,7 +135,7 @@ impl Filesystem for Requests {
     fn getattr(&self, request: &Request, inode: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
         let node = self.tree.node(inode);
         self.serve(request, wait_for(node), reply, move |tree| {
-            tree.attributes(node)
+            tree.attributes(node).map(entry)
         });
     }
 
@@ -188,10 +148,10 @@ impl Filesystem for Requests {
         _: bool,
         reply: ReplyAttr,
     ) {
-        let handle = id.and_then(|id| self.handle(id).ok());
+        let handle = id.and_then(|id| self.handles.get(id).ok());
         let (node, caller) = (self.tree.node(inode), request.pid());
         self.serve(request, wait_for(node), reply, move |tree| {
-            tree.change(node, handle, &changes, caller)
+            tree.change(node, handle, &changes, caller).map(entry)
         });
     }
 
@@ -215,9 +175,7 @@ impl Filesystem for Requests {
         _: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
-        let kind = SFlag::from_bits_truncate(type_bits(kind));
-        let make = |path: &Path| Ok(mknod(path, kind, stat::Mode::empty(), device.into())?);
-        reply.send(self.make(parent, name, owner, mode.bits().into(), make));
+        reply.send(self.make(parent, name, owner, NewFile::node(kind, mode, device)));
     }
 
     fn mkdir(
@@ -231,9 +189,7 @@ impl Filesystem for Requests {
         _: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
-        reply.send(self.make(parent, name, owner, mode.bits().into(), |path| {
-            fs::create_dir(path)
-        }));
+        reply.send(self.make(parent, name, owner, NewFile::directory(mode)));
     }
 
     fn symlink(
@@ -246,19 +202,16 @@ impl Filesystem for Requests {
         _: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
-        reply.send(self.make(parent, name, owner, 0, |path| symlink(target, path)));
+        reply.send(self.make(parent, name, owner, NewFile::symlink(target)));
     }
 
     fn link(&self, _: &Request, inode: INodeNo, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         let linked = Node::of(parent).local().and_then(|parent| {
-            let mut local = self.tree.local();
-            fs::hard_link(
-                local.path(Node::of(inode).local()?)?,
-                local.path(parent)?.join(name),
-            )?;
-            local.look_up(parent, name)
+            self.tree
+                .local()
+                .link(Node::of(inode).local()?, parent, name)
         });
-        reply.send(linked.map(Entry::from));
+        reply.send(linked.map(entry));
     }
 
     fn unlink(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
@@ -337,16 +290,14 @@ impl Filesystem for Requests {
         _: &[SecurityContext<'_>],
         reply: ReplyCreate,
     ) {
-        match self
-            .tree
-            .create(Node::of(parent), name, owner, mode.bits().into(), flags)
-        {
-            Ok((attributes, handle)) => {
-                let (id, caching) = self.handles.register(handle, flags);
-                reply.created(&Duration::ZERO, &attributes, Generation(0), id, caching);
-            }
-            Err(error) => reply.error(error),
-        }
+        let (parent, mode) = (Node::of(parent), mode.bits().into());
+        let created = self.tree.create(parent, name, owner, mode, flags);
+        reply.send(created.map(|(attributes, handle)| {
+            (
+                Entry::new(attributes, Duration::ZERO),
+                self.handles.register(handle, flags),
+            )
+        }));
     }
 
     fn read(
@@ -361,13 +312,13 @@ impl Filesystem for Requests {
         reply: ReplyData,
     ) {
         let (offset, length) = (offset as usize, length as usize);
-        let handle = self.handle(id).and_then(|handle| match handle {
+        let handle = self.handles.get(id).and_then(|handle| match handle {
             Handle::Local(number, file)
                 if (offset, length) == (0, DATABASE_HEADER_SIZE)
                     && may_become_database(&file, flags.0) =>
             {
                 self.handles.set(id, self.tree.adopt(number)?);
-                self.handle(id)
+                self.handles.get(id)
             }
             handle => Ok(handle),
         });
@@ -384,13 +335,8 @@ impl Filesystem for Requests {
                 })
             }
             Ok(Handle::Local(_, file)) => {
-                let mut data = vec![0; length];
-                match file.read_at(&mut data, offset as u64) {
-                    Ok(count) => reply.data(&data[..count]),
-                    Err(error) => reply.error(error.into()),
-                }
+                reply.send(local::read(&file, offset as u64, length).map_err(Errno::from))
             }
-            Ok(Handle::Directory(_)) => reply.error(Errno::EISDIR),
             Err(error) => reply.error(error),
         }
     }
@@ -407,7 +353,7 @@ impl Filesystem for Requests {
         _: Option<LockOwner>,
         reply: ReplyWrite,
     ) {
-        match self.handle(id) {
+        match self.handles.get(id) {
             Ok(Handle::Connection(view, part)) => {
                 let (data, caller) = (data.to_vec(), request.pid());
                 self.serve(request, Wait::Cluster, reply, move |_| {
@@ -436,7 +382,7 @@ impl Filesystem for Requests {
         reply: ReplyEmpty,
     ) {
         let mode = FallocateFlags::from_bits_retain(mode.bits());
-        let allocated = self.handle(id).and_then(|handle| match handle {
+        let allocated = self.handles.get(id).and_then(|handle| match handle {
             Handle::Connection(..) => Ok(()),
             Handle::Local(_, file) => {
                 fallocate(&file, mode, offset as _, length as _).map_err(errno)
@@ -454,7 +400,7 @@ impl Filesystem for Requests {
         is_data_only: bool,
         reply: ReplyEmpty,
     ) {
-        match self.handle(id) {
+        match self.handles.get(id) {
             Ok(Handle::Connection(view, part)) => {
                 let caller = request.pid();
                 self.serve(request, Wait::Cluster, reply, move |_| {
@@ -481,7 +427,7 @@ impl Filesystem for Requests {
         owner: LockOwner,
         reply: ReplyEmpty,
     ) {
-        match self.handle(id) {
+        match self.handles.get(id) {
             Ok(Handle::Connection(view, Part::Database)) => {
                 return self
                     .blocking
@@ -535,7 +481,7 @@ impl Filesystem for Requests {
         kind: LockType,
         reply: ReplyLock,
     ) {
-        let conflict = self.handle(id).and_then(|handle| match handle {
+        let conflict = self.handles.get(id).and_then(|handle| match handle {
             Handle::Local(number, file) => {
                 self.locks
                     .test(number, &file, lock_request(owner, start, last, kind))
@@ -565,7 +511,7 @@ impl Filesystem for Requests {
         reply: ReplyEmpty,
     ) {
         let request = lock_request(owner, start, last, kind);
-        let locked = match (self.handle(id), self.tree.kernel.get()) {
+        let locked = match (self.handles.get(id), self.tree.kernel.get()) {
             (Ok(Handle::Connection(view, part)), Some(kernel)) => {
                 // A writer queues when it takes its read lock.
                 let wait = match request.lock {
@@ -598,11 +544,8 @@ impl Filesystem for Requests {
         reply.send(locked);
     }
 
-    fn opendir(&self, _: &Request, _: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
-        let (id, caching) = self
-            .handles
-            .register(Handle::Directory(Arc::default()), flags.0);
-        reply.opened(id, caching);
+    fn opendir(&self, _: &Request, _: INodeNo, _: OpenFlags, reply: ReplyOpen) {
+        self.listings.open(reply);
     }
 
     fn readdir(
@@ -611,18 +554,10 @@ impl Filesystem for Requests {
         inode: INodeNo,
         id: FileHandle,
         offset: u64,
-        mut reply: ReplyDirectory,
+        reply: ReplyDirectory,
     ) {
-        let entries = match self.entries(inode, id, offset, request.pid()) {
-            Ok(Handle::Directory(entries)) => entries,
-            other => return reply.error(other.err().unwrap_or(Errno::ENOTDIR)),
-        };
-        for (index, (name, inode, kind)) in entries.iter().enumerate().skip(offset as usize) {
-            if reply.add(*inode, index as u64 + 1, *kind, name) {
-                break;
-            }
-        }
-        reply.ok();
+        let list = || self.tree.list(Node::of(inode), request.pid());
+        self.listings.read(id, offset, reply, list);
     }
 
     fn fsyncdir(&self, _: &Request, inode: INodeNo, _: FileHandle, _: bool, reply: ReplyEmpty) {
@@ -634,8 +569,7 @@ impl Filesystem for Requests {
     }
 
     fn releasedir(&self, _: &Request, _: INodeNo, id: FileHandle, _: OpenFlags, reply: ReplyEmpty) {
-        self.handles.remove(id);
-        reply.ok();
+        self.listings.release(id, reply);
     }
 
     fn statfs(&self, _: &Request, _: INodeNo, reply: ReplyStatfs) {
@@ -652,6 +586,21 @@ impl Filesystem for Requests {
             ),
             Err(error) => reply.error(errno(error)),
         }
+    }
+}
+
+/// Decides what the kernel may cache. Any name but a directory's can vanish or turn into a link at any moment. The
+/// attributes of a WAL and its index never change.
+fn entry(attributes: FileAttr) -> Entry {
+    let is_directory = attributes.kind == FileType::Directory;
+    let is_constant = matches!(
+        Node::of(attributes.ino),
+        Node::Replicated(_, Part::Wal | Part::Index)
+    );
+    Entry {
+        attributes,
+        lifetime: Duration::from_secs((is_directory || is_constant).into()),
+        name_lifetime: Duration::from_secs(is_directory.into()),
     }
 }
 

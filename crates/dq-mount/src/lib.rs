@@ -44,13 +44,16 @@ mod connection;
 mod copies;
 mod driver;
 mod filesystem;
+#[doc(hidden)]
+pub mod handles;
 mod inode;
 #[doc(hidden)]
 pub mod local;
 mod local_locks;
 mod lock_reaper;
 mod mount;
-mod reply;
+#[doc(hidden)]
+pub mod reply;
 mod rollback;
 mod shared_memory;
 mod source;

@@ -8,7 +8,9 @@ use std::ffi::{OsStr, OsString};
 use std::fs::{self, File, Metadata, Permissions};
 use std::io;
 use std::os::fd::AsRawFd;
-use std::os::unix::fs::{DirEntryExt, MetadataExt, OpenOptionsExt, PermissionsExt, chown, lchown};
+use std::os::unix::fs::{
+    DirEntryExt, FileExt, MetadataExt, OpenOptionsExt, PermissionsExt, chown, lchown, symlink,
+};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use std::time::UNIX_EPOCH;
@@ -16,7 +18,7 @@ use std::time::UNIX_EPOCH;
 pub use dq_sqlite_vfs::originals::is_in_use;
 use fuser::{Errno, FileAttr, FileType, INodeNo, Owner, SetAttr, TimeOrNow};
 use nix::fcntl::{AT_FDCWD, OFlag, openat};
-use nix::sys::stat::{Mode, UtimensatFlags, utimensat};
+use nix::sys::stat::{Mode, SFlag, UtimensatFlags, mknod, utimensat};
 use nix::sys::time::TimeSpec;
 
 use crate::Result;
@@ -48,8 +50,40 @@ struct Inode {
     removed: Option<Arc<File>>,
 }
 
+/// What `mknod`, `mkdir` or `symlink` asks for.
+#[derive(Clone, Copy)]
+pub struct NewFile<'a> {
+    /// The type and the permissions.
+    pub mode: u32,
+    device: u32,
+    /// Empty, except for a symbolic link.
+    pub target: &'a Path,
+}
+
+impl NewFile<'_> {
+    pub fn node(kind: FileType, mode: fuser::Mode, device: u32) -> Self {
+        NewFile {
+            mode: type_bits(kind) | u32::from(mode.bits()),
+            device,
+            target: Path::new(""),
+        }
+    }
+
+    pub fn directory(mode: fuser::Mode) -> Self {
+        NewFile::node(FileType::Directory, mode, 0)
+    }
+
+    pub fn symlink(target: &Path) -> NewFile<'_> {
+        NewFile {
+            mode: libc::S_IFLNK | 0o777,
+            device: 0,
+            target,
+        }
+    }
+}
+
 /// Returns the bits of a mode that state this type.
-pub fn type_bits(kind: FileType) -> u32 {
+fn type_bits(kind: FileType) -> u32 {
     match kind {
         FileType::NamedPipe => libc::S_IFIFO,
         FileType::CharDevice => libc::S_IFCHR,
@@ -88,7 +122,7 @@ impl Local {
             .ok_or(Errno::ENOENT)
     }
 
-    pub fn path(&self, number: u64) -> Result<PathBuf> {
+    fn path(&self, number: u64) -> Result<PathBuf> {
         Ok(path_of(&self.root).join(self.relative(number)?))
     }
 
@@ -185,7 +219,7 @@ impl Local {
         Ok(self.remember(number, file))
     }
 
-    pub fn remember(&mut self, number: u64, file: File) -> Arc<File> {
+    fn remember(&mut self, number: u64, file: File) -> Arc<File> {
         let file = Arc::new(file);
         if let Some(inode) = self.inodes.get_mut(&number) {
             inode.files.retain(|file| file.strong_count() > 0);
@@ -194,8 +228,47 @@ impl Local {
         file
     }
 
+    pub fn read_link(&self, number: u64) -> Result<PathBuf> {
+        Ok(self.path(number)?.read_link()?)
+    }
+
+    pub fn link(&mut self, number: u64, parent: u64, name: &OsStr) -> Result<FileAttr> {
+        fs::hard_link(self.path(number)?, self.path(parent)?.join(name))?;
+        self.look_up(parent, name)
+    }
+
+    pub fn make(
+        &mut self,
+        parent: u64,
+        name: &OsStr,
+        owner: Owner,
+        new: NewFile<'_>,
+    ) -> Result<FileAttr> {
+        let make = |path: &Path| match SFlag::from_bits_truncate(new.mode) {
+            SFlag::S_IFDIR => fs::create_dir(path),
+            SFlag::S_IFLNK => symlink(new.target, path),
+            kind => Ok(mknod(path, kind, Mode::empty(), new.device.into())?),
+        };
+        Ok(self.add(parent, name, owner, new.mode, make)?.0)
+    }
+
+    /// Creates a regular file, and opens it with the access mode and the `O_EXCL` of `flags`.
+    pub fn create(
+        &mut self,
+        parent: u64,
+        name: &OsStr,
+        owner: Owner,
+        mode: u32,
+        flags: i32,
+    ) -> Result<(FileAttr, Arc<File>)> {
+        let flags = flags & (libc::O_ACCMODE | libc::O_EXCL) | libc::O_CREAT | libc::O_NOFOLLOW;
+        let (found, file) =
+            self.add(parent, name, owner, mode, |path| options(flags).open(path))?;
+        Ok((found, self.remember(number(found.ino)?, file)))
+    }
+
     /// Creates an entry with `make`, and gives it the caller's owner and mode rather than this process's.
-    pub fn create<T>(
+    fn add<T>(
         &mut self,
         parent: u64,
         name: &OsStr,
@@ -310,6 +383,18 @@ impl Local {
 /// Returns the number of the file whose attributes have this inode.
 pub fn number(inode: INodeNo) -> Result<u64> {
     Node::of(inode).local()
+}
+
+/// Returns fewer than `length` bytes only at the end of the file, which is how the kernel takes a short reply.
+pub fn read(file: &File, offset: u64, length: usize) -> io::Result<Vec<u8>> {
+    let (mut data, mut filled) = (vec![0; length], 0);
+    while filled < data.len() {
+        match file.read_at(&mut data[filled..], offset + filled as u64)? {
+            0 => data.truncate(filled),
+            count => filled += count,
+        }
+    }
+    Ok(data)
 }
 
 pub fn path_of(file: &File) -> PathBuf {

@@ -1,17 +1,36 @@
-//! Turns results into replies to the kernel.
+//! Turns results into replies to the kernel, for this mount and that of `dq-volume`.
 
 use std::time::Duration;
 
 use fuser::{
-    FileAttr, FileHandle, FileType, FopenFlags, Generation, ReplyAttr, ReplyData, ReplyEmpty,
+    FileAttr, FileHandle, FopenFlags, Generation, ReplyAttr, ReplyCreate, ReplyData, ReplyEmpty,
     ReplyEntry, ReplyOpen, ReplyWrite,
 };
 
 use crate::Result;
-use crate::inode::{Node, Part};
 
-pub(crate) trait Reply: Send + 'static {
-    type Value;
+/// A file's attributes, and for how long the kernel may cache them and the name that led to them.
+pub struct Entry {
+    pub attributes: FileAttr,
+    pub lifetime: Duration,
+    pub name_lifetime: Duration,
+}
+
+impl Entry {
+    pub fn new(attributes: FileAttr, lifetime: Duration) -> Entry {
+        Entry {
+            attributes,
+            lifetime,
+            name_lifetime: lifetime,
+        }
+    }
+}
+
+/// A handle, and how the kernel may cache what goes through it.
+pub type Opened = (FileHandle, FopenFlags);
+
+pub trait Reply: Send + 'static {
+    type Value: Send + 'static;
 
     fn send(self, result: Result<Self::Value>);
 }
@@ -35,35 +54,11 @@ macro_rules! reply {
 reply! { ReplyEmpty, (), |reply, ()| reply.ok() }
 reply! { ReplyData, Vec<u8>, |reply, data| reply.data(&data) }
 reply! { ReplyWrite, usize, |reply, length| reply.written(length as u32) }
-reply! { ReplyOpen, (FileHandle, FopenFlags), |reply, (id, caching)| reply.opened(id, caching) }
-reply! { ReplyAttr, FileAttr, |reply, found| reply.attr(&lifetime(&found), &found) }
-reply! { ReplyEntry, Entry, |reply, Entry { attributes, is_stable }| {
-    let of_name = Duration::from_secs(is_stable.into());
-    reply.entry_with_ttls(&lifetime(&attributes), &of_name, &attributes, Generation(0))
+reply! { ReplyOpen, Opened, |reply, (id, caching)| reply.opened(id, caching) }
+reply! { ReplyAttr, Entry, |reply, it| reply.attr(&it.lifetime, &it.attributes) }
+reply! { ReplyEntry, Entry, |reply, it| {
+    reply.entry_with_ttls(&it.lifetime, &it.name_lifetime, &it.attributes, Generation(0))
 } }
-
-/// What a name leads to.
-pub(crate) struct Entry {
-    pub(crate) attributes: FileAttr,
-    /// Whether the kernel may cache the name.
-    pub(crate) is_stable: bool,
-}
-
-impl From<FileAttr> for Entry {
-    fn from(attributes: FileAttr) -> Entry {
-        Entry {
-            attributes,
-            // Any other name can vanish or turn into a link at any moment.
-            is_stable: attributes.kind == FileType::Directory,
-        }
-    }
-}
-
-/// How long the kernel may cache attributes. Those of a WAL and its index never change.
-fn lifetime(attributes: &FileAttr) -> Duration {
-    let is_constant = matches!(
-        Node::of(attributes.ino),
-        Node::Replicated(_, Part::Wal | Part::Index)
-    );
-    Duration::from_secs((is_constant || attributes.kind == FileType::Directory).into())
-}
+reply! { ReplyCreate, (Entry, Opened), |reply, (it, (id, caching))| {
+    reply.created(&it.lifetime, &it.attributes, Generation(0), id, caching)
+} }

@@ -77,7 +77,6 @@ pub(crate) enum Handle {
     Local(u64, Arc<File>),
     Connection(Arc<View>, Part),
     Snapshot(Arc<Snapshot>),
-    Directory(Arc<Entries>),
 }
 
 /// SQLite has resolved all links before it opens a file, and says so. Other programs follow them.
@@ -263,7 +262,7 @@ impl Tree {
 
     pub(crate) fn read_link(&self, node: Node, caller: u32) -> Result<PathBuf> {
         match node {
-            Node::Local(number) => Ok(self.local().path(number)?.read_link()?),
+            Node::Local(number) => self.local().read_link(number),
             Node::Replicated(link, _)
                 if link.serial == 0 && lock(&self.archivers).take_link((caller, link.database)) =>
             {
@@ -517,16 +516,10 @@ impl Tree {
                 0
             }
         };
-        let options = local::options(
-            flags & (libc::O_ACCMODE | libc::O_EXCL) | libc::O_CREAT | libc::O_NOFOLLOW,
-        );
-        let mut local = self.local();
-        let (attributes, file) =
-            local.create(parent, name, owner, mode, |path| options.open(path))?;
-        let number = Node::of(attributes.ino).local()?;
+        let (attributes, file) = self.local().create(parent, name, owner, mode, flags)?;
         Ok((
             attributes,
-            Handle::Local(number, local.remember(number, file)),
+            Handle::Local(local::number(attributes.ino)?, file),
         ))
     }
 

@@ -11,7 +11,7 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
-use dq_mount::local::path_of;
+use dq_mount::local::{self, path_of};
 use nix::fcntl::{FallocateFlags, OFlag, fallocate, openat};
 use nix::sys::stat::Mode;
 use nix::unistd::{UnlinkatFlags, unlinkat};
@@ -262,13 +262,9 @@ fn blocks(bytes: Range<u64>) -> Range<u64> {
 }
 
 /// Reads exactly `length` bytes, with zeros for those that the file lacks.
-pub(crate) fn read_padded(file: Option<&File>, offset: u64, length: u64) -> io::Result<Vec<u8>> {
-    let (mut data, mut filled) = (vec![0; length as usize], 0);
-    while let Some(file) = file.filter(|_| filled < data.len()) {
-        match file.read_at(&mut data[filled..], offset + filled as u64)? {
-            0 => break,
-            count => filled += count,
-        }
-    }
+fn read_padded(file: Option<&File>, offset: u64, length: u64) -> io::Result<Vec<u8>> {
+    let read = file.map(|file| local::read(file, offset, length as usize));
+    let mut data = read.transpose()?.unwrap_or_default();
+    data.resize(length as usize, 0);
     Ok(data)
 }

@@ -9,23 +9,22 @@ use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
-use std::os::unix::fs::{FileExt, symlink};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, OnceLock};
 
-use dq_mount::local::{self, Entries, Local};
+use dq_mount::handles::{Handles, Listings};
+use dq_mount::local::{self, Entries, Local, NewFile};
+use dq_mount::reply::{Entry, Reply};
 use fuser::{
-    Errno, FileAttr, FileHandle, FileType, Filesystem, INodeNo, InitFlags, KernelConfig, LockOwner,
-    Mode, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory,
-    ReplyEmpty, ReplyEntry, ReplyOpen, ReplyStatfs, ReplyWrite, Request, SecurityContext, SetAttr,
-    TimeOrNow, WriteFlags,
+    Errno, FileHandle, FileType, Filesystem, INodeNo, InitFlags, KernelConfig, LockOwner, Mode,
+    OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty,
+    ReplyEntry, ReplyOpen, ReplyStatfs, ReplyWrite, Request, SecurityContext, SetAttr, TimeOrNow,
+    WriteFlags,
 };
-use libc::{S_IFDIR, S_IFLNK, S_IFMT, S_IFREG};
-use nix::sys::stat::{self, SFlag, mknod};
 
-use self::reply::{Inode, READ_ONLY, Reply, Result, absent, attributes, entry, kind, localized};
-use crate::contents::{Reading, read_padded};
+use self::reply::{Inode, READ_ONLY, Result, absent, attributes, entry, kind, localized, opened};
+use crate::contents::Reading;
 use crate::files::{Files, Place, Writer};
 use crate::lock;
 use crate::queue::Queue;
@@ -36,9 +35,8 @@ pub(crate) struct Requests {
     /// It is empty on a standby.
     served: Arc<OnceLock<Served>>,
     local: Arc<Mutex<Local>>,
-    local_files: Mutex<HashMap<FileHandle, Arc<File>>>,
-    listings: Mutex<HashMap<FileHandle, Entries>>,
-    last_handle: AtomicU64,
+    local_files: Handles<Arc<File>>,
+    listings: Listings,
     /// Is told which thread opens a file.
     opened: Box<dyn Fn(u32) + Send + Sync>,
 }
@@ -61,9 +59,8 @@ impl Requests {
         Requests {
             served,
             local,
-            local_files: Mutex::default(),
-            listings: Mutex::default(),
-            last_handle: AtomicU64::new(0),
+            local_files: Handles::default(),
+            listings: Listings::default(),
             opened,
         }
     }
@@ -107,55 +104,30 @@ impl Requests {
         reply: R,
         operation: impl FnOnce(&File) -> io::Result<R::Value>,
     ) {
-        let file = self.local_file(handle).ok_or(Errno::EBADF);
+        let file = self.local_files.get(handle);
         reply.send(file.and_then(|file| Ok(operation(&file)?)));
-    }
-
-    fn local_file(&self, handle: FileHandle) -> Option<Arc<File>> {
-        lock(&self.local_files).get(&handle).cloned()
-    }
-
-    fn new_handle(&self) -> FileHandle {
-        FileHandle(self.last_handle.fetch_add(1, Relaxed))
-    }
-
-    fn register(&self, file: Arc<File>) -> FileHandle {
-        let handle = self.new_handle();
-        lock(&self.local_files).insert(handle, file);
-        handle
     }
 
     fn make(
         &self,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
         owner: Owner,
-        target: &OsStr,
+        new: NewFile<'_>,
         reply: ReplyEntry,
     ) {
         match Inode::of(parent) {
             Inode::Replicated(parent) => self.on_files(reply, |files| {
                 let ino = files.create(
                     (parent, name.as_bytes()),
-                    mode,
+                    new.mode,
                     (owner.uid, owner.gid),
-                    target.as_bytes(),
+                    new.target.as_os_str().as_bytes(),
                 )?;
                 entry(files, ino)
             }),
             Inode::Local(parent) => self.on_local(reply, |local| {
-                let make = |path: &Path| match mode & S_IFMT {
-                    S_IFDIR => fs::create_dir(path),
-                    S_IFLNK => symlink(target, path),
-                    kind => Ok(mknod(
-                        path,
-                        SFlag::from_bits_truncate(kind),
-                        stat::Mode::empty(),
-                        0,
-                    )?),
-                };
-                localized(local.create(parent, name, owner, mode, make)?.0)
+                localized(local.make(parent, name, owner, new)?)
             }),
         }
     }
@@ -186,7 +158,7 @@ impl Requests {
         }
     }
 
-    fn look_up(&self, parent: u64, name: &OsStr) -> Result<FileAttr> {
+    fn look_up(&self, parent: u64, name: &OsStr) -> Result<Entry> {
         let Served { queue, covered, .. } = self.served()?;
         queue.with(|files| match files.find((parent, name.as_bytes()))? {
             Some(ino) => match covered.get(&ino) {
@@ -318,7 +290,7 @@ impl Filesystem for Requests {
                 Ok(attributes(ino, files.node(ino)?))
             }),
             Inode::Local(number) => {
-                let file = handle.and_then(|handle| self.local_file(handle));
+                let file = handle.and_then(|handle| self.local_files.get(handle).ok());
                 let changed = lock(&self.local).change(number, file.as_deref(), &changes);
                 let found = changed.and_then(|()| localized(lock(&self.local).attributes(number)?));
                 match (found, self.covered_by(number)) {
@@ -336,9 +308,7 @@ impl Filesystem for Requests {
         match Inode::of(inode) {
             Inode::Replicated(ino) => self.read_replicated(ino, 0, libc::PATH_MAX as u32, reply),
             Inode::Local(number) => self.on_local(reply, |local| {
-                Ok(fs::read_link(local.path(number)?)?
-                    .into_os_string()
-                    .into_vec())
+                Ok(local.read_link(number)?.into_os_string().into_vec())
             }),
         }
     }
@@ -359,8 +329,7 @@ impl Filesystem for Requests {
         if device != 0 {
             return reply.error(Errno::EPERM);
         }
-        let mode = local::type_bits(kind) | u32::from(mode.bits());
-        self.make(parent, name, mode, owner, "".as_ref(), reply);
+        self.make(parent, name, owner, NewFile::node(kind, mode, 0), reply);
     }
 
     fn mkdir(
@@ -374,14 +343,7 @@ impl Filesystem for Requests {
         _: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
-        self.make(
-            parent,
-            name,
-            S_IFDIR | u32::from(mode.bits()),
-            owner,
-            "".as_ref(),
-            reply,
-        );
+        self.make(parent, name, owner, NewFile::directory(mode), reply);
     }
 
     fn symlink(
@@ -394,7 +356,7 @@ impl Filesystem for Requests {
         _: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
-        self.make(parent, name, S_IFLNK | 0o777, owner, target.as_ref(), reply);
+        self.make(parent, name, owner, NewFile::symlink(target), reply);
     }
 
     fn link(&self, _: &Request, inode: INodeNo, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
@@ -403,10 +365,9 @@ impl Filesystem for Requests {
                 files.link(ino, (parent, name.as_bytes()))?;
                 entry(files, ino)
             }),
-            (Inode::Local(number), Inode::Local(parent)) => self.on_local(reply, |local| {
-                fs::hard_link(local.path(number)?, local.path(parent)?.join(name))?;
-                localized(local.look_up(parent, name)?)
-            }),
+            (Inode::Local(number), Inode::Local(parent)) => {
+                self.on_local(reply, |local| localized(local.link(number, parent, name)?))
+            }
             _ => reply.error(Errno::EXDEV),
         }
     }
@@ -464,7 +425,7 @@ impl Filesystem for Requests {
         reply: ReplyCreate,
     ) {
         (self.opened)(request.pid());
-        let mode = S_IFREG | u32::from(mode.bits());
+        let mode = libc::S_IFREG | u32::from(mode.bits());
         match Inode::of(parent) {
             Inode::Replicated(parent) => self.on_files(reply, |files| {
                 let ino =
@@ -472,13 +433,12 @@ impl Filesystem for Requests {
                 let entry = entry(files, ino)?;
                 files.writers += 1;
                 // A new file has version 1, so it counts as written.
-                Ok((entry, FileHandle(0)))
+                Ok((entry, opened(FileHandle(0))))
             }),
             Inode::Local(parent) => self.on_local(reply, |local| {
-                let open = |path: &Path| local::options(libc::O_RDWR).create_new(true).open(path);
-                let (found, file) = local.create(parent, name, owner, mode, open)?;
-                let file = local.remember(local::number(found.ino)?, file);
-                Ok((localized(found)?, self.register(file)))
+                let (found, file) =
+                    local.create(parent, name, owner, mode, libc::O_RDWR | libc::O_EXCL)?;
+                Ok((localized(found)?, opened(self.local_files.insert(file))))
             }),
         }
     }
@@ -494,16 +454,16 @@ impl Filesystem for Requests {
         (self.opened)(request.pid());
         match Inode::of(inode) {
             Inode::Replicated(_) if flags & libc::O_ACCMODE == libc::O_RDONLY => {
-                reply.send(Ok(READ_ONLY))
+                reply.send(Ok(opened(READ_ONLY)))
             }
             Inode::Replicated(ino) => self.on_files(reply, |files| {
                 let version = files.node(ino)?.version;
                 files.writers += 1;
-                Ok(FileHandle(version))
+                Ok(opened(FileHandle(version)))
             }),
-            Inode::Local(number) => {
-                self.on_local(reply, |local| Ok(self.register(local.open(number, flags)?)))
-            }
+            Inode::Local(number) => self.on_local(reply, |local| {
+                Ok(opened(self.local_files.insert(local.open(number, flags)?)))
+            }),
         }
     }
 
@@ -521,8 +481,7 @@ impl Filesystem for Requests {
         match Inode::of(inode) {
             Inode::Replicated(ino) => self.read_replicated(ino, offset, length, reply),
             Inode::Local(_) => self.on_local_file(handle, reply, |file| {
-                let rest = file.metadata()?.len().saturating_sub(offset);
-                read_padded(Some(file), offset, rest.min(length.into()))
+                local::read(file, offset, length as usize)
             }),
         }
     }
@@ -619,13 +578,13 @@ impl Filesystem for Requests {
         match Inode::of(inode) {
             Inode::Replicated(_) if handle == READ_ONLY => {}
             Inode::Replicated(ino) => _ = self.with_files(|files| files.release(ino)),
-            Inode::Local(_) => _ = lock(&self.local_files).remove(&handle),
+            Inode::Local(_) => _ = self.local_files.remove(handle),
         }
         reply.ok();
     }
 
     fn opendir(&self, _: &Request, _: INodeNo, _: OpenFlags, reply: ReplyOpen) {
-        reply.send(Ok(self.new_handle()));
+        self.listings.open(reply);
     }
 
     fn readdir(
@@ -634,21 +593,10 @@ impl Filesystem for Requests {
         inode: INodeNo,
         handle: FileHandle,
         offset: u64,
-        mut reply: ReplyDirectory,
+        reply: ReplyDirectory,
     ) {
-        // Offsets refer to a copy, so that a program can change the directory while it reads it.
-        let begun = lock(&self.listings).remove(&handle).filter(|_| offset > 0);
-        let entries = match begun.map_or_else(|| self.list(inode), Ok) {
-            Ok(entries) => entries,
-            Err(error) => return reply.error(error),
-        };
-        for (index, (name, inode, kind)) in entries.iter().enumerate().skip(offset as usize) {
-            if reply.add(*inode, index as u64 + 1, *kind, name) {
-                break;
-            }
-        }
-        lock(&self.listings).insert(handle, entries);
-        reply.ok();
+        self.listings
+            .read(handle, offset, reply, || self.list(inode));
     }
 
     fn fsyncdir(
@@ -676,8 +624,7 @@ impl Filesystem for Requests {
         _: OpenFlags,
         reply: ReplyEmpty,
     ) {
-        lock(&self.listings).remove(&handle);
-        reply.ok();
+        self.listings.release(handle, reply);
     }
 
     #[allow(clippy::unnecessary_cast, reason = "the types depend on the platform")]

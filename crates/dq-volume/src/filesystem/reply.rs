@@ -1,13 +1,11 @@
-//! Inode numbers, attributes and replies, as the kernel sees them.
+//! Inode numbers, attributes and handles, as the kernel sees and caches them.
 
 use std::io;
 use std::sync::LazyLock;
 use std::time::{Duration, UNIX_EPOCH};
 
-use fuser::{
-    FileAttr, FileHandle, FileType, FopenFlags, Generation, INodeNo, ReplyAttr, ReplyCreate,
-    ReplyData, ReplyEmpty, ReplyEntry, ReplyOpen, ReplyWrite,
-};
+use dq_mount::reply::{Entry, Opened};
+use fuser::{FileAttr, FileHandle, FileType, FopenFlags, INodeNo};
 use nix::unistd::{getegid, geteuid};
 
 use crate::files::Files;
@@ -42,24 +40,24 @@ impl Inode {
 }
 
 /// Gives a local file its inode number in this mount.
-pub(super) fn localized(found: FileAttr) -> Result<FileAttr> {
+pub(super) fn localized(found: FileAttr) -> Result<Entry> {
     let ino = INodeNo(LOCAL | dq_mount::local::number(found.ino)?);
-    Ok(FileAttr { ino, ..found })
+    Ok(Entry::new(FileAttr { ino, ..found }, LOCAL_LIFETIME))
 }
 
 /// Returns the attributes for a reply that gives the kernel a reference.
-pub(super) fn entry(files: &mut Files, ino: u64) -> io::Result<FileAttr> {
+pub(super) fn entry(files: &mut Files, ino: u64) -> io::Result<Entry> {
     let node = files.replica.tree.node_mut(ino)?;
     node.lookups += 1;
     Ok(attributes(ino, node))
 }
 
 /// Unlike ENOENT, this is cached. SQLite looks for a journal in every transaction.
-pub(super) fn absent() -> FileAttr {
+pub(super) fn absent() -> Entry {
     attributes(0, &Node::default())
 }
 
-pub(super) fn attributes(ino: u64, node: &Node) -> FileAttr {
+pub(super) fn attributes(ino: u64, node: &Node) -> Entry {
     let stored = &node.attributes;
     // Without root, the mount has a single user, whose id may be another on each machine.
     let (uid, gid) = if USER.0 == 0 || USER.0 == stored.uid {
@@ -72,7 +70,7 @@ pub(super) fn attributes(ino: u64, node: &Node) -> FileAttr {
     } else {
         0
     };
-    FileAttr {
+    let attributes = FileAttr {
         ino: INodeNo(ino),
         size: stored.size,
         blocks: stored.size.div_ceil(512),
@@ -88,7 +86,8 @@ pub(super) fn attributes(ino: u64, node: &Node) -> FileAttr {
         rdev: 0,
         blksize: 4096,
         flags: 0,
-    }
+    };
+    Entry::new(attributes, LIFETIME)
 }
 
 pub(super) fn kind(node: &Node) -> FileType {
@@ -101,47 +100,8 @@ pub(super) fn kind(node: &Node) -> FileType {
     }
 }
 
-fn open_flags(handle: FileHandle) -> FopenFlags {
+pub(super) fn opened(handle: FileHandle) -> Opened {
     let mut flags = FopenFlags::FOPEN_KEEP_CACHE;
     flags.set(FopenFlags::FOPEN_NOFLUSH, handle == READ_ONLY);
-    flags
-}
-
-fn lifetime(found: &FileAttr) -> &'static Duration {
-    match Inode::of(found.ino) {
-        Inode::Replicated(_) => &LIFETIME,
-        Inode::Local(_) => &LOCAL_LIFETIME,
-    }
-}
-
-pub(super) trait Reply: Send + 'static {
-    type Value: Send + 'static;
-
-    fn send(self, result: Result<Self::Value>);
-}
-
-macro_rules! replies {
-    ($($type:ty: |$reply:ident, $value:tt: $value_type:ty| $send:expr;)*) => {$(
-        impl Reply for $type {
-            type Value = $value_type;
-
-            fn send(self, result: Result<$value_type>) {
-                match (self, result) {
-                    ($reply, Ok($value)) => $send,
-                    (reply, Err(error)) => reply.error(error),
-                }
-            }
-        }
-    )*};
-}
-
-replies! {
-    ReplyEmpty: |reply, (): ()| reply.ok();
-    ReplyData: |reply, data: Vec<u8>| reply.data(&data);
-    ReplyWrite: |reply, count: usize| reply.written(count as u32);
-    ReplyOpen: |reply, handle: FileHandle| reply.opened(handle, open_flags(handle));
-    ReplyAttr: |reply, found: FileAttr| reply.attr(lifetime(&found), &found);
-    ReplyEntry: |reply, found: FileAttr| reply.entry(lifetime(&found), &found, Generation(0));
-    ReplyCreate: |reply, (found, handle): (FileAttr, FileHandle)|
-        reply.created(lifetime(&found), &found, Generation(0), handle, open_flags(handle));
+    (handle, flags)
 }
