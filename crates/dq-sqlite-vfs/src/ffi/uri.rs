@@ -27,17 +27,17 @@ pub(super) unsafe fn parameters(
             )
         };
         // SQLite returns the default for a value that it cannot read.
-        let flag = (flags[0] == flags[1]).then_some(flags[0]);
-        let no_flag = || format!("{name} must be 1 or 0, not {value:?}");
+        let flag = || {
+            let flag = (flags[0] == flags[1]).then_some(flags[0]);
+            flag.ok_or_else(|| format!("{name} must be 1 or 0, not {value:?}"))
+        };
         let ignore =
             |why: &str| provider.ignored(&format!("the URI parameter {name} is ignored: {why}"));
         match &*name {
             "dq_reads" => found.reads = Some(value.parse().map_err(|why| format!("{name} {why}"))?),
-            // Programs written for 0.5 may pass any value.
-            "dq_immediate" if flag.is_none() => ignore(&no_flag()),
-            "dq_immediate" => found.is_immediate = flag,
+            "dq_immediate" => found.is_immediate = Some(flag()?),
             "dq_group_commit" if provider.supports_group_commit() => {
-                found.has_group_commit = Some(flag.ok_or_else(no_flag)?);
+                found.has_group_commit = Some(flag()?);
             }
             "dq_group_commit" => ignore("only the crate dq-sqlite has group commit"),
             // As in SQLite, an unknown name does not fail the open, since the program may read the parameter itself.

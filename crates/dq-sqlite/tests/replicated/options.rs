@@ -57,7 +57,7 @@ fn options_apply_unless_the_uri_overrides_them() {
     for (parameters, expected) in [
         ("", 5),
         ("&dq_immediate=off", 0),
-        ("&dq_immediate=t", 5),
+        ("&dq_immediate=true", 5),
         ("&mode=ro", 0),
     ] {
         let db = open(parameters);
@@ -100,7 +100,7 @@ fn invalid_option_is_refused_by_name() {
             14,
             r#"dq_group_commit must be 1 or 0, not "maybe""#,
         ),
-        ("dq_immediate", 0, r#"dq_immediate must be 1 or 0, not """#),
+        ("dq_immediate", 14, r#"dq_immediate must be 1 or 0, not """#),
         (
             "dq_reads=near",
             14,
