@@ -72,8 +72,7 @@ fn fence() -> Option<Fence> {
 
 /// Whether the program runs under `dq-server exec --single`.
 pub(crate) fn has_lease() -> bool {
-    // A standby of release 0.2 preloads this library if the package was upgraded while it waited.
-    fence().is_some() || variable("DQ_EXEC_FENCE").is_some()
+    fence().is_some()
 }
 
 pub(crate) fn reads() -> Result<Reads, Error> {
