@@ -1,13 +1,14 @@
 //! Builds an S3 client from the `AWS_…` environment variables, without connecting.
 //!
-//! The values are checked here because the library panics on those that do not fit in a URL or a header.
+//! The library's `from_env` would not do: it keeps a final line break, panics later on a value that does not fit in a URL
+//! or a header, and repeats URLs in its errors, with their passwords.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 
 use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey as Setting};
 use object_store::{Certificate, ClientConfigKey, ClientOptions, RetryConfig};
-use reqwest::Url;
+use reqwest::{Proxy, Url};
 use rustls::RootCertStore;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
@@ -74,27 +75,17 @@ impl Settings {
         #[allow(deprecated, reason = "the same provider as in dq-tls")]
         let _ = rustls::crypto::ring::default_provider().install_default();
         let options = self.options()?;
-        let error = match self.build(bucket, options.clone(), None) {
+        let error = match self.build(bucket, options.clone()) {
             Ok(client) => return Ok(client),
             Err(error) => with_causes(&error),
         };
-        // The library's errors do not name their setting, so find the one without which it works.
-        match self.build(
-            bucket,
-            options.clone().with_no_system_certificates(true),
-            None,
-        ) {
-            Ok(client) if self.plain_endpoint().is_some() => return Ok(client),
+        // A small image has no CA certificates, and plain HTTP needs none.
+        match self.build(bucket, options.with_no_system_certificates(true)) {
+            Ok(client) if self.plain_endpoint().is_some() => Ok(client),
             Ok(_) => bail!(
                 "cannot load the system's CA certificates: install ca-certificates, or set {CA_BUNDLE}: {error}"
             ),
-            Err(_) => {}
-        }
-        let options = options.with_no_system_certificates(true);
-        let mut names = self.0.keys();
-        match names.find(|name| self.build(bucket, options.clone(), Some(name)).is_ok()) {
-            Some(name) => bail!("{name} is invalid: {error}"),
-            None => bail!("{error}: check the AWS_… variables"),
+            Err(error) => bail!("{}: check the AWS_… variables", with_causes(&error)),
         }
     }
 
@@ -145,14 +136,9 @@ impl Settings {
         Ok(certificates.fold(options, ClientOptions::with_root_certificate))
     }
 
-    fn build(
-        &self,
-        bucket: &str,
-        options: ClientOptions,
-        without: Option<&String>,
-    ) -> object_store::Result<AmazonS3> {
+    fn build(&self, bucket: &str, options: ClientOptions) -> object_store::Result<AmazonS3> {
         let mut builder = AmazonS3Builder::new().with_client_options(options);
-        for (name, value) in self.0.iter().filter(|(name, _)| Some(*name) != without) {
+        for (name, value) in &self.0 {
             if let Some(setting) = setting(name) {
                 builder = builder.with_config(setting, value);
             }
@@ -199,15 +185,13 @@ fn check(name: &str, value: &mut String) -> Result<(), &'static str> {
         Some(Setting::Region | Setting::DefaultRegion) if !is_word(value, ".-_") => {
             return Err("is not a region, such as eu-west-1");
         }
+        Some(Setting::Client(ClientConfigKey::ProxyUrl)) if Proxy::all(&*value).is_err() => {
+            return Err("is not the URL of a proxy, such as http://HOST:PORT");
+        }
         Some(Setting::Endpoint | Setting::S3Endpoint) => {
             let url = url(value)?;
             if url.query().is_some() || url.fragment().is_some() {
                 return Err("must not have a query or a fragment");
-            }
-            if url.password().is_some() || !url.username().is_empty() {
-                return Err(
-                    "must not contain credentials: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY",
-                );
             }
             *value = url.as_str().trim_end_matches('/').to_owned();
         }
@@ -225,8 +209,13 @@ fn url(text: &str) -> Result<Url, &'static str> {
             && text.contains("://")
             && url.as_str().parse::<hyper::Uri>().is_ok()
     };
-    let url = Url::parse(text).ok().filter(is_valid);
-    url.ok_or("is not a URL of the form https://HOST[:PORT] or http://HOST[:PORT]")
+    match Url::parse(text).ok().filter(is_valid) {
+        None => Err("is not a URL of the form https://HOST[:PORT] or http://HOST[:PORT]"),
+        Some(url) if url.password().is_some() || !url.username().is_empty() => {
+            Err("must not contain credentials: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY")
+        }
+        Some(url) => Ok(url),
+    }
 }
 
 #[cfg(test)]
@@ -260,15 +249,32 @@ mod tests {
             ("AWS_ACCESS_KEY_ID", "\u{feff}secret"),
             ("AWS_SESSION_TOKEN", "secret\u{200b}"),
             ("AWS_ENDPOINT_URL_S3", "http://user:secret@127.0.0.1:1"),
+            ("AWS_PROXY_URL", "user:secret@127.0.0.1:99999"),
             ("AWS_SECRET_ACCESS_KEY", ""),
             ("AWS_SESSION_TOKEN", "secret\rsecret"),
-            ("AWS_TIMEOUT", "soon"),
-            ("AWS_CHECKSUM_ALGORITHM", "none"),
+            ("AWS_ENDPOINT_URL_STS", "https://user:secret@127.0.0.1:1"),
             (CA_BUNDLE, "/no/such/file"),
             (CA_BUNDLE, "/dev/null"),
         ] {
             let error = client(&[(name, value)]).expect_err(name).to_string();
             assert!(error.contains(name) && !error.contains("secret"), "{error}");
+        }
+    }
+
+    #[test]
+    fn value_that_the_library_rejects_is_shown() {
+        for (name, value) in [("AWS_TIMEOUT", "soon"), ("AWS_CHECKSUM_ALGORITHM", "none")] {
+            let error = client(&[(name, value)]).expect_err(name).to_string();
+            assert!(error.contains(value) && error.contains("AWS_"), "{error}");
+        }
+    }
+
+    #[test]
+    fn final_line_break_is_dropped() {
+        for value in ["key\n", "key\r\n"] {
+            let variable = ("AWS_SECRET_ACCESS_KEY".into(), value.into());
+            let settings = Settings::new([variable].into_iter()).expect("valid");
+            assert_eq!(settings.get(Setting::SecretAccessKey), Some("key"));
         }
     }
 
