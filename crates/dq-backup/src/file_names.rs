@@ -5,9 +5,9 @@
 
 use std::path::PathBuf;
 
+use data_encoding::HEXLOWER;
+use percent_encoding::{percent_decode_str, percent_encode_byte};
 use ring::digest::{SHA256, digest};
-
-use super::manifest::hex;
 
 /// Maximum length of a file name in bytes.
 const FILE_NAME_MAX: usize = 255;
@@ -34,7 +34,8 @@ pub(crate) fn object(database: &[u8]) -> PathBuf {
         return path;
     }
     // No encoded name has a `%` without hex digits.
-    PathBuf::from(format!("%sha256-{}", hex(&digest(&SHA256, database))))
+    let hash = HEXLOWER.encode(digest(&SHA256, database).as_ref());
+    PathBuf::from(format!("%sha256-{hash}"))
 }
 
 fn is_special(c: char) -> bool {
@@ -53,22 +54,19 @@ pub(crate) fn other_file(database: &[u8]) -> PathBuf {
     parts(encoded(database, |c| c.is_ascii()))
 }
 
-/// Percent-encodes the selected characters, and bytes that are not UTF-8.
+/// Percent-encodes the selected characters, and bytes that are not UTF-8. The library's `percent_encode` would also encode
+/// every character that is not ASCII, which stored names keep.
 pub fn encoded(database: &[u8], is_special: impl Fn(char) -> bool) -> String {
     let mut name = String::with_capacity(database.len());
     for chunk in database.utf8_chunks() {
         for c in chunk.valid().chars() {
             if is_special(c) {
-                for byte in c.encode_utf8(&mut [0; 4]).bytes() {
-                    name.push_str(&format!("%{byte:02X}"));
-                }
+                name.extend(c.encode_utf8(&mut [0; 4]).bytes().map(percent_encode_byte));
             } else {
                 name.push(c)
             }
         }
-        for byte in chunk.invalid() {
-            name.push_str(&format!("%{byte:02X}"));
-        }
+        name.extend(chunk.invalid().iter().copied().map(percent_encode_byte));
     }
     name
 }
@@ -96,25 +94,7 @@ fn parts(name: String) -> PathBuf {
 
 /// Decodes a file name. A `%` without two hex digits is literal.
 pub fn database(file: &str) -> Vec<u8> {
-    let mut parts = file.split('%');
-    let mut name = parts.next().unwrap_or_default().as_bytes().to_vec();
-    for part in parts {
-        let digits = part.get(..2);
-        let code = digits
-            .filter(|digits| digits.bytes().all(|digit| digit.is_ascii_hexdigit()))
-            .and_then(|digits| u8::from_str_radix(digits, 16).ok());
-        match code {
-            Some(code) => {
-                name.push(code);
-                name.extend_from_slice(&part.as_bytes()[2..]);
-            }
-            None => {
-                name.push(b'%');
-                name.extend_from_slice(part.as_bytes());
-            }
-        }
-    }
-    name
+    percent_decode_str(file).collect()
 }
 
 #[cfg(test)]
@@ -147,6 +127,8 @@ mod tests {
         assert_eq!(file(latin), PathBuf::from("a%2F%FC%FF"));
         assert_eq!(database("a%2F%FC%FF"), latin);
         assert_eq!(read(&other_file(latin)), latin);
+        assert_eq!(other_file("Aü.".as_bytes()), PathBuf::from("%41ü%2E"));
+        assert_eq!(database("%2f%%41%4"), b"/%A%4");
         assert_ne!(other_file(b"App"), other_file(b"app"));
     }
 
@@ -161,7 +143,8 @@ mod tests {
             assert_eq!(database(want), name.as_bytes());
         }
         let (one, other) = (object(&[0xff; 504]), object(&[0xff; 503]));
-        assert!(one != other && one.as_os_str().len() <= FILE_NAME_MAX);
+        let hashed = "%sha256-c00173cde437c86c96c67f70c1a2514bbe571e4c9649e8f4b36277f9a555380f";
+        assert!(one != other && one.as_os_str() == hashed);
     }
 
     #[test]

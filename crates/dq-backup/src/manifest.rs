@@ -4,7 +4,8 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Component, Path};
 
-use ring::digest::{Context, Digest, SHA256};
+use data_encoding::HEXLOWER;
+use ring::digest::{Context, SHA256};
 use serde::{Deserialize, Serialize};
 
 use super::continuous::Position;
@@ -12,11 +13,11 @@ use super::file_names;
 use super::packing::Packing;
 use crate::Result;
 
-/// The manifest's file name. No database's file starts with a dot, and shell patterns skip it. The suffix makes earlier
-/// releases skip it too, so they can restore the backups of this one.
+/// The manifest's file name. No database's file starts with a dot, and shell patterns skip it. Stored backups have this
+/// name, so it cannot change.
 pub(crate) const MANIFEST: &str = ".manifest-journal";
 
-/// The latest version. A plain backup without a position keeps version 1, which every release reads.
+/// The latest version. A plain backup without a position keeps version 1, since it needs nothing newer.
 const VERSION: u32 = 2;
 
 /// The contents of a full backup.
@@ -118,15 +119,10 @@ pub(crate) fn checksum(path: &Path) -> io::Result<String> {
     let mut buffer = vec![0; 1 << 20];
     loop {
         match file.read(&mut buffer)? {
-            0 => return Ok(hex(&context.finish())),
+            0 => return Ok(HEXLOWER.encode(context.finish().as_ref())),
             count => context.update(&buffer[..count]),
         }
     }
-}
-
-pub(crate) fn hex(digest: &Digest) -> String {
-    let bytes = digest.as_ref().iter();
-    bytes.map(|byte| format!("{byte:02x}")).collect()
 }
 
 #[cfg(test)]

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fmt, fs, io};
 
+use data_encoding::HEXLOWER;
 use ring::digest::{Context, SHA256};
 
 use super::continuous::Position;
@@ -173,7 +174,7 @@ impl Stored {
                 sum.update(part);
                 Ok(())
             })?;
-            let is_wrong = manifest::hex(&sum.finish()) != record.sha256;
+            let is_wrong = HEXLOWER.encode(sum.finish().as_ref()) != record.sha256;
             Ok(is_wrong.then(|| wrong_checksum(&record.database())))
         };
         in_parallel(records, |it| it.size, check)
