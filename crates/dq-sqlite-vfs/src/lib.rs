@@ -67,7 +67,7 @@
 //! | 266 | The disk has failed to return a page of the transaction's temporary file, or has changed it. Nothing was stored. |
 //! | 10 | A read outside `BEGIN` kept more than `--old-pages-mib`, or SQLite has shortened a 10250, as it can during a schema reload, an FTS5 query or `VACUUM`. Repeat the read. |
 //!
-//! 10506 is rare. It takes a commit in flight, and then no leader within the timeout, a leader that runs dq 0.1 or C dqlite, or one
+//! 10506 is rare. It takes a commit in flight, and then no leader within the timeout, a leader that runs C dqlite, or one
 //! that has started from a snapshot newer than the transaction. It is also returned if an attached database fails to commit after
 //! another may have committed.
 

@@ -14,8 +14,8 @@ use std::io::{self, Read, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
 
-/// Not empty, so that a SQLite without this VFS refuses the file instead of starting a database in it. The stubs of
-/// dq 0.1 end here.
+/// Not empty, so that a SQLite without this VFS refuses the file instead of starting a database in it. A stub that
+/// dq 0.1 has stored ends here, without a name.
 const NOTICE: &str = "This database is replicated by dq. Open it with libdq_sqlite.so.\n\
     This file holds no data: copying it is not a backup, and deleting it deletes nothing.\n";
 

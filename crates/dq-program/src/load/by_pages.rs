@@ -33,7 +33,7 @@ pub(crate) struct Image {
     bytes: u64,
 }
 
-/// Returns whether the node behind a session accepts pages. C dqlite and older releases of dq accept only SQL.
+/// Returns whether the node behind a session accepts pages. C dqlite accepts only SQL.
 pub(crate) fn are_supported(session: &mut Session) -> bool {
     let sql = "SELECT count(*) FROM pragma_function_list WHERE name = 'dq_put_pages'";
     session.query_one::<i64>(sql, ()).is_ok_and(|it| it > 0)

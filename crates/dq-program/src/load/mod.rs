@@ -255,7 +255,7 @@ impl Source {
             bail!("it is corrupt: {why}");
         }
         if !by_pages::are_supported(session) {
-            bail!("the leader runs C dqlite or an earlier dq");
+            bail!("the leader runs C dqlite");
         }
         if self.form == Form::Built && by_pages::are_forbidden(session) {
             bail!("only an admin may send pages");

@@ -24,7 +24,7 @@ pub(crate) enum Fault {
     HalfOpen,
 }
 
-/// Which leaders of a transaction seem to be older than 0.2, and ignore its commit id.
+/// Which leaders of a transaction never get its commit id, so that it cannot resume there.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum OldLeader {
     Neither,

@@ -37,8 +37,7 @@ const MARGIN: u64 = 1;
 /// A renewal on a dead connection must leave time for another one.
 const REQUEST_TIMEOUT: u64 = 3;
 
-/// The trigger turns the first attempt to take a held lease into a challenge. It also binds the standbys of release 0.2,
-/// which know of no challenges.
+/// The trigger turns the first attempt to take a held lease into a challenge.
 const CREATE_CHALLENGES: &str = "
 CREATE TABLE IF NOT EXISTS challenge (name TEXT PRIMARY KEY, holder TEXT NOT NULL, counter INTEGER NOT NULL);
 CREATE TRIGGER IF NOT EXISTS challenge_first BEFORE UPDATE OF holder ON lease

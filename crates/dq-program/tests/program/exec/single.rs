@@ -230,10 +230,15 @@ fn holder_reads_on_a_full_disk_and_keeps_the_lease_afterwards() {
     holder.send("SELECT 'read ' || n FROM t;");
     assert_eq!(holder.expect("read "), "7");
 
-    // A standby of release 0.2 tries this as soon as there is space.
+    // The first takeover after the outage is only a challenge.
     holder.signal(Signal::SIGSTOP);
     disk.resize("256m");
-    let takeover = || leases.execute("UPDATE lease SET holder = 'old', counter = counter + 1", ());
+    let takeover = || {
+        leases.execute(
+            "UPDATE lease SET holder = 'standby', counter = counter + 1",
+            (),
+        )
+    };
     assert_eq!(testutil::retry(TIMEOUT, takeover).rows_affected, 0);
     holder.signal(Signal::SIGCONT);
     holder.send("UPDATE t SET n = 8; SELECT 'wrote ' || n FROM t;");
