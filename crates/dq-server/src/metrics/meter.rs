@@ -83,14 +83,6 @@ impl Meter {
         self.ask(Mail::Databases)
     }
 
-    /// Like [`Meter::databases`], and also returns the term if this node was serving as the leader at that moment.
-    #[doc(hidden)]
-    #[deprecated(note = "use databases_with_status")]
-    pub fn databases_with_term(&self) -> Option<(Option<u64>, Databases)> {
-        let (status, databases) = self.databases_with_status()?;
-        Some((status.leading.then_some(status.term), databases))
-    }
-
     /// Returns the cluster's identity, or `None` if the node has stopped or does not respond. Clusters bootstrapped by
     /// C dqlite have no identity.
     #[doc(hidden)]
@@ -169,7 +161,6 @@ impl Meter {
     /// # Errors
     /// The right is missing. The refusal is [recorded](Meter::record_refusal), and the error is the message for the
     /// client.
-    // The error stays a `String` for existing callers, which send it as it is.
     #[cfg_attr(doc, doc(hidden))]
     pub fn require(&self, client: &str, rights: &Rights, right: Right<'_>) -> Result<(), String> {
         if rights.allows(right) {

@@ -207,9 +207,6 @@ pub struct Levels {
     pub peer_memory: usize,
     /// Bytes that SQLite holds for clients, without a small allowance for each.
     pub sqlite_memory: usize,
-    /// The earlier name of `sqlite_memory`.
-    #[deprecated(note = "renamed to sqlite_memory")]
-    pub statement_memory: usize,
     /// Bytes of transactions that have executed but are not yet applied.
     pub uncommitted_memory: usize,
     /// Bytes of entries from a leader that are not durable yet.

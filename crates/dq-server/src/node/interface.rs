@@ -222,7 +222,4 @@ pub struct Status {
     pub unstored: u64,
     /// Bytes that this node has written as leader but not yet applied.
     pub uncommitted_bytes: usize,
-    /// The earlier name of `uncommitted_bytes`.
-    #[deprecated(note = "renamed to uncommitted_bytes")]
-    pub executed_ahead: usize,
 }

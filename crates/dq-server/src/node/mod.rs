@@ -384,7 +384,6 @@ impl Replica {
     }
 
     /// Returns the node's state.
-    #[expect(deprecated, reason = "fields with earlier names are filled too")]
     pub fn status(&self) -> Status {
         Status {
             leading: self.is_serving(),
@@ -403,7 +402,6 @@ impl Replica {
             log_memory: self.raft.driver.log_bytes(),
             unstored: self.raft.driver.unstored_bytes(),
             uncommitted_bytes: self.leadership.uncommitted_bytes(),
-            executed_ahead: self.leadership.uncommitted_bytes(),
         }
     }
 

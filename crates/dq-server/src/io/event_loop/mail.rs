@@ -174,11 +174,9 @@ impl EventLoop {
         }
     }
 
-    #[expect(deprecated, reason = "fields with earlier names are filled too")]
     fn metrics(&self) -> Metrics {
         let mut levels = self.parts.node.levels();
         levels.sqlite_memory += self.parts.reads.memory();
-        levels.statement_memory = levels.sqlite_memory;
         let (watches, host) = (self.parts.reads.watch_counts(), &self.parts.background.host);
         Metrics {
             id: self.parts.id,

@@ -109,7 +109,6 @@ impl Replica {
     }
 
     /// Returns the current values of the node's gauges.
-    #[expect(deprecated, reason = "fields with earlier names are filled too")]
     pub fn levels(&self) -> Levels {
         let last = self.raft.driver.last_index();
         let progress = self.raft.driver.progress();
@@ -138,7 +137,6 @@ impl Replica {
             answer_memory: self.sessions.held.responses + self.sessions.held.results,
             peer_memory: self.sessions.held.peers,
             sqlite_memory: self.sessions.held.sqlite,
-            statement_memory: self.sessions.held.sqlite,
             uncommitted_memory: self.leadership.uncommitted_bytes(),
             unstored_memory: self.raft.driver.unstored_bytes(),
             snapshot_index: self.databases.snapshots.index(),
