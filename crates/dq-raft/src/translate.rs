@@ -56,9 +56,6 @@ pub(crate) struct PeerState {
     pub(crate) runs_dq: Option<bool>,
     /// The features advertised in its last response.
     pub(crate) features: Features,
-    /// Whether it reads multi-entry transactions, as determined by the caller. The first releases that could do so did
-    /// not advertise it.
-    pub(crate) found_pieces: Option<bool>,
     /// Whether it has yet to respond on the current connection. A different implementation may have replaced it.
     pub(crate) is_new: bool,
     /// The snapshot in flight to it.
@@ -66,13 +63,9 @@ pub(crate) struct PeerState {
 }
 
 impl PeerState {
-    /// Returns whether the peer reads multi-entry transactions, or `None` if that is unknown.
+    /// Returns whether the peer reads multi-entry transactions, or `None` before its first response.
     pub(crate) fn reads_chunks(&self) -> Option<bool> {
-        match self.runs_dq {
-            Some(true) if self.features.pieces => Some(true),
-            Some(true) => self.found_pieces,
-            other => other,
-        }
+        self.runs_dq.map(|_| self.features.pieces)
     }
 
     /// Returns whether the peer reads page deltas, or `None` before its first response.
@@ -220,7 +213,7 @@ fn enforce_append_rules(
     let ends_short = append.end() < view.first_of_term?;
     let has_chunks = append.entries.iter().any(LogEntry::is_piece);
     let has_deltas = append.entries.iter().any(LogEntry::has_deltas);
-    // Every release that reads deltas also reads chunks.
+    // Every node that reads deltas also reads chunks.
     let reads = if has_deltas {
         peer.reads_deltas().filter(|_| !peer.is_new)
     } else if has_chunks {

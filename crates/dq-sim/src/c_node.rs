@@ -6,10 +6,9 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::{Bytes, BytesMut};
-use dq_raft::c_node::{CNode, Options, Program};
+use dq_raft::c_node::{CNode, Options};
 use dq_raft::rng::Rng;
 use dq_raft::{DiskOp, LogEntry, Message, PeerId, Persist, Recovered, SnapshotMeta, testutil};
-use dq_server::internals::node::apply::{self, Change, Unfinished};
 use dq_server::internals::snapshot;
 use dq_vfs::{PAGE_SIZE, Page, PageNo, Version};
 use dq_wire::EntryKind;
@@ -184,9 +183,6 @@ pub(crate) struct CProcess {
     pub(crate) node: CNode,
     /// The applied databases.
     pub(crate) databases: Databases,
-    reads_chunks: bool,
-    /// A chunked transaction that is partly applied.
-    unfinished: Unfinished,
     /// The input queue.
     pub(crate) mail: VecDeque<CMail>,
     pub(crate) conns: BTreeMap<u64, Conn>,
@@ -202,28 +198,19 @@ pub(crate) struct CProcess {
 
 impl CProcess {
     /// Starts a node from its disk.
-    pub(crate) fn boot(
-        (id, program): (u64, Program),
-        plan: &Plan,
-        seed: u64,
-        disk: &CDisk,
-        local: u64,
-    ) -> CProcess {
+    pub(crate) fn boot(id: u64, plan: &Plan, seed: u64, disk: &CDisk, local: u64) -> CProcess {
         let options = Options {
-            program,
             id,
             election_ms: plan.election_ms,
             heartbeat_ms: plan.heartbeat_ms,
             seed,
             snapshot_threshold: plan.snapshot_threshold,
             snapshot_trailing: plan.snapshot_trailing,
-            transfers_early: program == Program::C && seed % 2 == 1,
+            transfers_early: seed % 2 == 1,
         };
         CProcess {
             node: CNode::new(options, &disk.durable, local),
             databases: disk.databases.clone(),
-            reads_chunks: program == Program::DqWithPieces,
-            unfinished: Unfinished::default(),
             mail: VecDeque::new(),
             conns: BTreeMap::new(),
             next_conn: 1,
@@ -237,12 +224,8 @@ impl CProcess {
 
     /// Applies an entry's pages to its database, taking the new size from the header on page 1.
     pub(crate) fn apply(&mut self, entry: &LogEntry) -> Result<(), String> {
-        self.unfinished.see_term(entry.term);
         if entry.kind != EntryKind::Command {
             return Ok(());
-        }
-        if entry.is_piece() && self.reads_chunks {
-            return self.apply_chunk(entry);
         }
         let bytes = entry.payload.to_bytes();
         let command = Command::decode(&bytes).map_err(|error| error.to_string())?;
@@ -251,11 +234,9 @@ impl CProcess {
             Command::Piece(_) | Command::Deltas(_) => {
                 return Err("a command that it does not know".to_owned());
             }
-            Command::Undo { .. } => {
-                self.unfinished.end();
+            Command::Undo { .. } | Command::Open { .. } | Command::Checkpoint { .. } => {
                 return Ok(());
             }
-            Command::Open { .. } | Command::Checkpoint { .. } => return Ok(()),
         };
         let pages: Vec<(PageNo, Page)> = frames
             .pages()
@@ -273,26 +254,6 @@ impl CProcess {
     fn version(&self, name: &Bytes) -> Version {
         let found = self.databases.get(name).cloned();
         found.unwrap_or_else(|| Version::empty(0))
-    }
-
-    fn apply_chunk(&mut self, entry: &LogEntry) -> Result<(), String> {
-        let Change::Frames(frames) =
-            apply::change(&entry.payload).map_err(|error| error.to_string())?
-        else {
-            return Err("a chunk without pages".to_owned());
-        };
-        let name = frames.database.clone();
-        let base = self.version(&name);
-        let applied = self.unfinished.apply(entry.term, frames, &base, 0);
-        if let Some(version) = applied.map_err(|error| error.to_string())? {
-            self.databases.insert(name, version);
-        }
-        Ok(())
-    }
-
-    /// Returns whether no chunked transaction is partly applied.
-    pub(crate) fn is_whole(&self) -> bool {
-        self.unfinished.is_none()
     }
 }
 

@@ -4,7 +4,6 @@
 //! partitioned never fills its log), so each seed enables only some of them, at its own rates.
 
 use dq_raft::ReadMode;
-use dq_raft::c_node::Program;
 use dq_raft::rng::Rng;
 
 use crate::Departure;
@@ -77,8 +76,6 @@ pub struct Plan {
     pub standbys: bool,
     /// The 1-based numbers of the C dqlite nodes. If node 1 is among them, it has bootstrapped the cluster.
     pub c_nodes: Vec<usize>,
-    /// Those among them that run an early release of dq instead.
-    pub early_nodes: Vec<(usize, Program)>,
     /// Per mille of starts in which a node has page deltas turned on.
     pub page_deltas: u64,
     /// Nodes restart with other timeouts.
@@ -276,7 +273,6 @@ impl Plan {
             alone: (250..350).contains(&shape),
             standbys: (350..SHAPES_END).contains(&shape),
             c_nodes: (2..=nodes).filter(|_| rng.chance(200)).collect(),
-            early_nodes: Vec::new(),
             page_deltas,
             retuned: election_ms >= 1000 && rng.chance(300),
             at_leader: *rng.pick(&[0, 500, 800]),
@@ -308,7 +304,7 @@ impl Plan {
             departure: None,
         };
         let mut others = rng.aside(6);
-        plan.choose_programs(&mut others);
+        plan.choose_first_node(&mut others);
         if spares && plan.can_spare_majority() {
             plan.spare_majority();
             if others.chance(400) {
@@ -338,7 +334,6 @@ impl Plan {
             alone: false,
             standbys: false,
             c_nodes: Vec::new(),
-            early_nodes: Vec::new(),
             page_deltas: 0,
             retuned: false,
             at_leader: 1000,
@@ -532,38 +527,13 @@ impl Plan {
         self.limits.clients = self.limits.clients.max(256 << 10);
     }
 
-    /// Picks each modelled node's implementation (C dqlite or an early dq release), and sometimes lets one bootstrap
-    /// the cluster.
-    fn choose_programs(&mut self, rng: &mut Rng) {
+    /// Sometimes lets a C dqlite node bootstrap the cluster.
+    fn choose_first_node(&mut self, rng: &mut Rng) {
         if self.nodes > 1 && !self.standbys && rng.chance(120) {
             self.c_nodes.insert(0, 1);
             // One node has to execute SQL.
             self.c_nodes.retain(|number| *number != 2);
         }
-        for number in &self.c_nodes {
-            let programs = [
-                Program::C,
-                Program::C,
-                Program::DqWithoutPieces,
-                Program::DqWithPieces,
-            ];
-            match *rng.pick(&programs) {
-                Program::C => {}
-                early => {
-                    // Do not mix the early releases: the later one mistakes the first for its own version, and sends
-                    // entries that crash it.
-                    let other = self.early_nodes.first().map(|(_, program)| *program);
-                    self.early_nodes.push((*number, other.unwrap_or(early)));
-                }
-            }
-        }
-    }
-
-    /// Returns the model that a node runs, by its 1-based number, or `None` for the real implementation.
-    pub(crate) fn program(&self, number: usize) -> Option<Program> {
-        let early = self.early_nodes.iter().find(|(early, _)| *early == number);
-        let program = early.map_or(Program::C, |(_, program)| *program);
-        self.c_nodes.contains(&number).then_some(program)
     }
 
     fn can_spare_majority(&self) -> bool {

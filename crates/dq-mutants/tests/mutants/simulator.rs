@@ -16,7 +16,6 @@
 //!   (`dq-raft`, `tests/disk/`).
 
 use dq_raft::ReadMode;
-use dq_raft::c_node::Program;
 use dq_sim::{Fault, Limits, Plan, seeded};
 
 use crate::{cases, is_found};
@@ -45,7 +44,6 @@ fn busy(plan: &mut Plan) {
     plan.alone = false;
     plan.standbys = false;
     plan.c_nodes = Vec::new();
-    plan.early_nodes = Vec::new();
     plan.retuned = false;
     plan.page_deltas = 0;
     plan.at_leader = 600;
@@ -198,12 +196,6 @@ found! {
     leader_stays_on_bad_disk: StayOnBadDisk within 10, |plan| {
         plan.spare_majority();
         plan.hit_disks_of_leaders();
-    };
-    pieces_sent_to_unsupporting_node: PiecesForAll within 20, |plan| {
-        plan.c_nodes = vec![2];
-        plan.early_nodes = vec![(2, Program::DqWithoutPieces)];
-        plan.limits.chunks = 4 << 10;
-        plan.faults = vec![Fault::Kill];
     };
     append_commits_beyond_its_end: CommitBeyondEnd within 10, |plan| {
         plan.c_nodes = vec![3];

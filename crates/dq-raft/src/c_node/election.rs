@@ -74,16 +74,15 @@ impl CNode {
             self.vote = request.candidate;
             self.since = self.now;
         }
-        let own_term = self.runs_dq() && !granted;
         let result = RequestVoteResult {
-            term: if request.pre_vote && !own_term {
+            term: if request.pre_vote {
                 request.term
             } else {
                 self.term
             },
             granted,
             pre_vote: Some(request.pre_vote),
-            own_term,
+            own_term: false,
         };
         self.send(from, Message::RequestVoteResult(result));
     }

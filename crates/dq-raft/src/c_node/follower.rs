@@ -28,7 +28,6 @@ impl CNode {
             return self.respond(from, prev, self.log.last());
         }
         self.accept_leader(from, append.term);
-        self.sequence = append.stamp.seq;
         if self.unavailable.is_some() || (self.is_busy_installing() && !append.entries.is_empty()) {
             return;
         }
@@ -54,12 +53,7 @@ impl CNode {
             if !self.is_busy_installing() {
                 self.commit_up_to(append.leader_commit);
             }
-            let compared = if self.runs_dq() {
-                self.stored.min(append.end())
-            } else {
-                self.stored
-            };
-            return self.respond(from, 0, compared);
+            return self.respond(from, 0, self.stored);
         };
         let mut entries = append.entries;
         entries.drain(..new);
@@ -144,7 +138,6 @@ impl CNode {
     }
 
     fn respond_to_leader(&mut self, rejected: u64) {
-        self.sequence = 0;
         if let Some(leader) = self.leader.clone() {
             self.respond(&leader, rejected, self.stored);
         }

@@ -7,9 +7,6 @@ use super::*;
 use crate::message::{AppendEntries, HeartbeatSeq};
 use crate::types::Payload;
 
-/// The number of entries in a dq leader's append, unless more are needed to reach the first entry of the term.
-const BATCH_ENTRIES: u64 = 20;
-
 /// How the leader sends entries to a follower.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ReplicationState {
@@ -30,11 +27,6 @@ pub(super) struct Progress {
     sent_at: Option<u64>,
     /// Whether it has responded since the last quorum check.
     recently_active: bool,
-    /// The highest index sent to it before its first response.
-    initial_end: u64,
-    has_responded: bool,
-    /// Whether its last response came from a dq node.
-    runs_dq: bool,
 }
 
 impl Progress {
@@ -45,9 +37,6 @@ impl Progress {
             state: ReplicationState::Probe,
             sent_at: None,
             recently_active: false,
-            initial_end: 0,
-            has_responded: false,
-            runs_dq: false,
         }
     }
 
@@ -171,49 +160,30 @@ impl CNode {
         }
         let (state, recently_active) = (progress.state, progress.recently_active);
         let prev = progress.next - 1;
-        let unreadable = if progress.runs_dq {
-            None
-        } else {
-            self.log.last_chunk().filter(|chunk| *chunk > prev)
-        };
         let known = match prev {
-            _ if unreadable.is_some() => None,
             0 => (self.log.snapshot.0 == 0).then_some(0),
             _ => self.log.term_of(prev),
         };
-        let outdated = unreadable > Some(self.log.snapshot.0);
-        self.snapshot_wanted |= recently_active && outdated;
         match (state, known) {
             (ReplicationState::Probe | ReplicationState::Pipeline, Some(term)) => {
                 self.send_append(id, prev, term)
             }
-            (ReplicationState::Probe | ReplicationState::Pipeline, None)
-                if recently_active && !outdated =>
-            {
+            (ReplicationState::Probe | ReplicationState::Pipeline, None) if recently_active => {
                 self.send_snapshot(id);
             }
             _ => self.send_append(id, last, self.log.last_term()),
         }
     }
 
-    /// Sends the entries after `prev`. C dqlite sends all of them, dq a limited batch.
+    /// Sends all entries after `prev`.
     fn send_append(&mut self, id: u64, prev: u64, prev_term: u64) {
-        let mut entries = self.log.tail(prev + 1);
-        if self.runs_dq() {
-            let count = BATCH_ENTRIES.max((self.term_start + 1).saturating_sub(prev + 1));
-            entries.truncate(usize::try_from(count).unwrap_or(usize::MAX));
-        }
+        let entries = self.log.tail(prev + 1);
         let end = prev + entries.len() as u64;
-        let leader_commit = if self.runs_dq() {
-            self.commit.min(end)
-        } else {
-            self.commit
-        };
         let message = Message::AppendEntries(AppendEntries {
             term: self.term,
             prev_index: prev,
             prev_term,
-            leader_commit,
+            leader_commit: self.commit,
             entries,
             stamp: HeartbeatSeq::default(),
         });
@@ -221,9 +191,6 @@ impl CNode {
             progress.sent_at = Some(self.now);
             if progress.state == ReplicationState::Pipeline {
                 progress.next = end + 1;
-            }
-            if !progress.has_responded {
-                progress.initial_end = progress.initial_end.max(end);
             }
         }
         self.send_to_member(id, message);
@@ -268,8 +235,6 @@ impl CNode {
             return;
         }
         progress.recently_active = true;
-        progress.has_responded = true;
-        progress.runs_dq = result.echo.is_some();
         if result.rejected > 0 {
             if rejected(progress, &result) {
                 self.replicate(from);
@@ -287,13 +252,9 @@ impl CNode {
             ReplicationState::Snapshot { .. } | ReplicationState::Pipeline => {}
             ReplicationState::Probe => progress.state = ReplicationState::Pipeline,
         }
-        let initial_end = match self.options.program {
-            Program::DqWithPieces => progress.initial_end,
-            Program::C | Program::DqWithoutPieces => 0,
-        };
         if self
             .promotee
-            .is_some_and(|(id, end)| id == from && index >= end.max(initial_end))
+            .is_some_and(|(id, end)| id == from && index >= end)
         {
             self.promote_now(from);
         }

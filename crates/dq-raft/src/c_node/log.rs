@@ -61,12 +61,6 @@ impl Log {
             .collect()
     }
 
-    /// Returns the index of the last transaction chunk, if any.
-    pub(super) fn last_chunk(&self) -> Option<u64> {
-        let chunk = self.entries.iter().rfind(|entry| entry.is_piece());
-        chunk.map(|entry| entry.index)
-    }
-
     /// Compacts the log after a snapshot, keeping `trailing` entries.
     pub(super) fn snapshot_taken(&mut self, index: u64, term: u64, trailing: u64) {
         self.snapshot = (index, term);

@@ -33,16 +33,6 @@
 //!
 //! The model also applies only entries that are on its own disk.
 //!
-//! It can also act as an early dq release (see [`Program`]), as far as peers can tell those from the current one:
-//!
-//! - Their responses identify them as dq nodes, echo the sequence number, and acknowledge only what was checked. They
-//!   advertise no features.
-//! - The first release cannot read multi-entry transactions.
-//! - As leaders, they send entries in limited batches. The first release promotes a server as soon as it reaches the
-//!   index that was last when the promotion was requested, whatever it was sent before; so does C dqlite.
-//! - The second release sends multi-entry transactions to all dq nodes, including those running the first, and sends C
-//!   dqlite nodes a snapshot instead.
-//!
 //! As leader it executes no SQL. For the simulation it accepts three client requests: transfer leadership, add a
 //! server, and promote a server to voter.
 
@@ -57,29 +47,15 @@ use dq_wire::{Configuration, EntryKind, Role, Server};
 
 use crate::driver::{Effect, Leadership, RaftRole};
 use crate::membership::{is_voter, voters};
-use crate::message::{AppendEntriesResult, HeartbeatAck, Message, PeerId};
+use crate::message::{AppendEntriesResult, Message, PeerId};
 use crate::rng::Rng;
 use crate::types::{DiskOp, LogEntry, Persist, Recovered, SnapshotMeta};
 use leader::{Progress, Transfer};
 use log::Log;
 
-/// The implementation that a modeled node runs.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum Program {
-    /// C dqlite.
-    #[default]
-    C,
-    /// dq before multi-entry transactions (7f27db9).
-    DqWithoutPieces,
-    /// dq with multi-entry transactions, but before feature negotiation (67be88e).
-    DqWithPieces,
-}
-
 /// The configuration of a modeled node.
 #[derive(Debug, Clone, Copy)]
 pub struct Options {
-    /// The implementation to model.
-    pub program: Program,
     /// The node id.
     pub id: u64,
     /// The minimum election timeout.
@@ -143,14 +119,9 @@ pub struct CNode {
     snapshot: Option<SnapshotMeta>,
     /// Whether it is writing its own snapshot.
     snapshotting: bool,
-    /// Whether a follower needs a newer snapshot.
-    snapshot_wanted: bool,
     installing: Option<Installing>,
     writes: VecDeque<Write>,
     next_persist: u64,
-
-    /// The sequence number of the append being responded to.
-    sequence: u32,
 
     /// The leader that this node follows.
     leader: Option<PeerId>,
@@ -198,11 +169,9 @@ impl CNode {
             committed,
             snapshot,
             snapshotting: false,
-            snapshot_wanted: false,
             installing: None,
             writes: VecDeque::new(),
             next_persist: 1,
-            sequence: 0,
             leader: None,
             votes: BTreeSet::new(),
             disrupt: false,
@@ -300,7 +269,6 @@ impl CNode {
     /// Handles a message from a peer.
     pub fn receive(&mut self, now: u64, from: &PeerId, message: Message) {
         self.now = now;
-        self.sequence = 0;
         if self.unavailable.is_some() {
             return;
         }
@@ -320,12 +288,7 @@ impl CNode {
 
     /// Starts a snapshot if one is due. It counts as in progress until [`CNode::snapshot_ended`].
     pub fn begin_snapshot(&mut self) -> Option<SnapshotMeta> {
-        let threshold = if self.snapshot_wanted {
-            1
-        } else {
-            self.options.snapshot_threshold
-        };
-        let due = self.applied >= self.log.snapshot.0 + threshold;
+        let due = self.applied >= self.log.snapshot.0 + self.options.snapshot_threshold;
         if !due || self.snapshotting || self.installing.is_some() || self.unavailable.is_some() {
             return None;
         }
@@ -342,7 +305,7 @@ impl CNode {
 
     /// Reports that a snapshot has finished, successfully or not.
     pub fn snapshot_ended(&mut self, meta: SnapshotMeta, written: bool) {
-        (self.snapshotting, self.snapshot_wanted) = (false, false);
+        self.snapshotting = false;
         if !written {
             return;
         }
@@ -424,10 +387,7 @@ impl CNode {
             term: self.term,
             rejected,
             last_index,
-            echo: self.runs_dq().then_some(HeartbeatAck {
-                seq: std::mem::take(&mut self.sequence),
-                ..HeartbeatAck::default()
-            }),
+            echo: None,
         };
         self.send(to, Message::AppendEntriesResult(result));
     }
@@ -445,10 +405,6 @@ impl CNode {
             let address = server.address.clone();
             self.send(&PeerId { id, address }, message);
         }
-    }
-
-    fn runs_dq(&self) -> bool {
-        self.options.program != Program::C
     }
 
     fn is_voter(&self) -> bool {

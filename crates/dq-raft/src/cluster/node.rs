@@ -7,7 +7,7 @@ use dq_wire::{Configuration, EntryKind};
 
 use super::Plan;
 use super::plan::DEFAULT_TIMEOUTS;
-use crate::c_node::{self, CNode, Program};
+use crate::c_node::{self, CNode};
 use crate::testutil::{last_index, peer, perform};
 use crate::{
     DiskOp, Driver, LogEntry, Message, Options, Payload, PeerId, Persist, ReadMode, ReadOptions,
@@ -97,7 +97,7 @@ impl Disk {
 
 pub(super) enum Process {
     Driver(Box<Driver>),
-    /// C dqlite, or an early release of dq.
+    /// The model of C dqlite.
     Model(Box<CNode>),
 }
 
@@ -208,16 +208,15 @@ impl Node {
     ) {
         let (id, now, durable) = (self.peer.id, self.clock.millis(now), &self.disk.durable);
         self.applied = durable.snapshot.as_ref().map_or(0, |meta| meta.index);
-        if let Some(&(_, program)) = plan.models.iter().find(|(of, _)| *of == id) {
+        if plan.c_nodes.contains(&id) {
             let options = c_node::Options {
-                program,
                 id,
                 election_ms: timeouts.0,
                 heartbeat_ms: timeouts.1,
                 seed,
                 snapshot_threshold: plan.snapshot_every,
                 snapshot_trailing: 4,
-                transfers_early: program == Program::C && seed % 2 == 1,
+                transfers_early: seed % 2 == 1,
             };
             self.process = Some(Process::Model(Box::new(CNode::new(options, durable, now))));
             return;

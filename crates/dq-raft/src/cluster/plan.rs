@@ -4,7 +4,6 @@ use dq_wire::{Configuration, Role};
 
 use super::targeted::{Rule, TARGETED, aim};
 use crate::ReadMode;
-use crate::c_node::Program;
 use crate::rng::Rng;
 
 /// Microseconds per millisecond.
@@ -21,8 +20,8 @@ pub struct Plan {
     /// The initial number of standbys. They and the spares may be promoted later.
     pub standbys: u64,
     pub spares: u64,
-    /// The nodes that run C dqlite or an older dq.
-    pub models: Vec<(u64, Program)>,
+    /// The nodes that run C dqlite.
+    pub c_nodes: Vec<u64>,
     /// Read modes. A node picks one each time it starts.
     pub modes: Vec<ReadMode>,
     /// Pairs of election timeout and heartbeat interval, in ms. A node's first start uses the first pair, and each
@@ -84,7 +83,7 @@ impl Default for Plan {
             voters: 3,
             standbys: 0,
             spares: 0,
-            models: Vec::new(),
+            c_nodes: Vec::new(),
             modes: vec![ReadMode::Lease],
             timeouts: vec![(300, 100)],
             skew: 0,
@@ -217,7 +216,7 @@ impl Plan {
 
     /// Makes these nodes run C dqlite.
     pub fn with_c_nodes(mut self, ids: &[u64]) -> Plan {
-        self.models = ids.iter().map(|id| (*id, Program::C)).collect();
+        self.c_nodes = ids.to_vec();
         self
     }
 

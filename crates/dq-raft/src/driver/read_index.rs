@@ -257,7 +257,6 @@ impl Driver {
     fn forget_implementation(&mut self, id: u64) {
         self.read_index.numbering.remove(&id);
         if let Some(peer) = self.peers.get_mut(&id) {
-            peer.found_pieces = None;
             peer.is_new = true;
         }
     }

@@ -5,7 +5,6 @@ use raft::StateRole;
 
 use super::{Driver, Leadership};
 use crate::membership::voters;
-use crate::translate::PeerState;
 
 /// A node's current Raft role.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -155,7 +154,7 @@ impl Driver {
     }
 
     /// Returns a voter or standby that is not known, in this leadership, to read multi-entry transactions: it runs C
-    /// dqlite or an early dq release, or has not responded.
+    /// dqlite, or has not responded.
     /// A spare that cannot read them also counts while it is being promoted, because it would need another snapshot for
     /// each such transaction.
     pub fn not_known_to_read_pieces(&self) -> Option<u64> {
@@ -192,20 +191,6 @@ impl Driver {
     pub fn peer_on_c_dqlite(&self) -> Option<u64> {
         let mut ids = self.peers.keys().copied();
         ids.find(|id| self.runs_c_dqlite(*id))
-    }
-
-    /// Returns whether some dq peer has responded without advertising whether it reads multi-entry transactions. The
-    /// caller has to find out and call [`Driver::found_pieces`].
-    pub fn is_unsure_of_pieces(&self) -> bool {
-        let unsure = |peer: &PeerState| peer.runs_dq == Some(true) && peer.reads_chunks().is_none();
-        self.peers.values().any(unsure)
-    }
-
-    /// Reports whether a peer reads multi-entry transactions. This holds for its current connection.
-    pub fn found_pieces(&mut self, id: u64, reads: bool) {
-        if let Some(peer) = self.peers.get_mut(&id) {
-            peer.found_pieces = Some(reads);
-        }
     }
 
     /// Returns the leader's view of its peers, sorted by id. It is empty if this node is not the leader.

@@ -1,7 +1,6 @@
-//! A sole voter running C dqlite or an older dq promotes a new node while clients are writing.
+//! A sole voter running C dqlite promotes a new node while clients are writing.
 
 use dq_raft::Recovered;
-use dq_raft::c_node::Program;
 use dq_raft::cluster::*;
 use dq_raft::rng::Rng;
 
@@ -52,28 +51,26 @@ fn grows(plan: Plan, link: Link, seed: u64) -> bool {
 }
 
 #[test]
-fn promotion_by_older_leader_never_stalls() {
-    for program in [Program::C, Program::DqWithoutPieces, Program::DqWithPieces] {
-        for (loss, snapshot_every, link) in [
-            (0, 40, Link::Works),
-            (0, u64::MAX, Link::Cut),
-            (0, 40, Link::Cut),
-            (50, 40, Link::Cut),
-        ] {
-            let plan = Plan {
-                models: vec![(1, program)],
-                delay: (0, 20 * MS),
-                disk: (0, 10 * MS),
-                loss,
-                snapshot_every,
-                ..Plan::calm(1)
-            };
-            let stuck = (1..=60).filter(|seed| !grows(plan.clone(), link, *seed));
-            assert_eq!(
-                stuck.collect::<Vec<_>>(),
-                [],
-                "{program:?}, loss {loss} ‰, snapshots every {snapshot_every}, link {link:?}"
-            );
-        }
+fn promotion_by_c_leader_never_stalls() {
+    for (loss, snapshot_every, link) in [
+        (0, 40, Link::Works),
+        (0, u64::MAX, Link::Cut),
+        (0, 40, Link::Cut),
+        (50, 40, Link::Cut),
+    ] {
+        let plan = Plan {
+            c_nodes: vec![1],
+            delay: (0, 20 * MS),
+            disk: (0, 10 * MS),
+            loss,
+            snapshot_every,
+            ..Plan::calm(1)
+        };
+        let stuck = (1..=60).filter(|seed| !grows(plan.clone(), link, *seed));
+        assert_eq!(
+            stuck.collect::<Vec<_>>(),
+            [],
+            "loss {loss} ‰, snapshots every {snapshot_every}, link {link:?}"
+        );
     }
 }

@@ -49,9 +49,8 @@ impl World {
         let seed = self.rng.word();
         let slot = &self.nodes[node];
         let local = slot.clock.millis(self.now);
-        let local_node = (slot.local_node.id, slot.program);
         let mut process = Box::new(CProcess::boot(
-            local_node,
+            slot.local_node.id,
             &self.plan,
             seed,
             &slot.c_disk,
@@ -123,9 +122,7 @@ impl World {
             self.c_hand_over(process, local);
             self.c_execute_effects(node, process)?;
         }
-        if process.is_whole()
-            && let Some(meta) = process.node.begin_snapshot()
-        {
+        if let Some(meta) = process.node.begin_snapshot() {
             let later = self.disk_time(node);
             let databases = process.databases.clone();
             self.defer(later, node, Deferred::CSnapshot(meta, databases));

@@ -46,7 +46,6 @@ use std::sync::Arc;
 use std::task::{Context, Waker};
 
 use bytes::{Bytes, BytesMut};
-use dq_raft::c_node::Program;
 use dq_raft::log::identity::ClusterId;
 use dq_raft::rng::{Rng, mix};
 use dq_raft::sim_disk::{Loss, SimDisk};
@@ -158,9 +157,8 @@ pub(crate) struct Slot {
     pub(crate) local_node: Identity,
     pub(crate) disk: SimDisk,
     pub(crate) process: Option<Box<Process>>,
-    /// It runs a model: of C dqlite, or of an early release of dq.
+    /// It runs the model of C dqlite.
     pub(crate) is_c: bool,
-    pub(crate) program: Program,
     pub(crate) c_disk: CDisk,
     pub(crate) c: Option<Box<CProcess>>,
     pub(crate) incarnation: u64,
@@ -192,7 +190,7 @@ pub(crate) struct Slot {
     is_host_up: bool,
     /// It runs cluster discovery at startup.
     searches: bool,
-    /// Its next start bootstraps a cluster in the first generation, as C dqlite and earlier releases do.
+    /// Its next start bootstraps a cluster in the first generation, as C dqlite does.
     bootstraps_at_once: bool,
     /// An older copy of its directory.
     copy: Option<SimDisk>,
@@ -304,10 +302,8 @@ impl World {
                 id: i as u64 + 1,
                 address: address.clone(),
             };
-            let program = plan.program(i + 1);
             let mut slot = Slot {
-                is_c: program.is_some(),
-                program: program.unwrap_or_default(),
+                is_c: plan.c_nodes.contains(&(i + 1)),
                 ..Slot::new(local_node, clock, &plan)
             };
             if i == 0 && slot.is_c {

@@ -332,7 +332,6 @@ impl World {
                     cluster: process.machine.cluster_id(),
                     leader: driver.leader_id(),
                     members: driver.configuration().clone(),
-                    reads_chunks: true,
                     has_disk_trouble: driver.disk_trouble().is_some(),
                     has_no_vote: driver.has_lost_log(),
                     ..node::ProbeResponse::default()
@@ -341,7 +340,6 @@ impl World {
             (None, Some(c)) => node::ProbeResponse {
                 leader: c.node.leader().map_or(0, |leader| leader.id),
                 members: c.node.configuration().clone(),
-                reads_chunks: slot.program == Program::DqWithPieces,
                 ..node::ProbeResponse::default()
             },
             (None, None) => node::ProbeResponse::default(),

@@ -14,18 +14,19 @@ impl World {
         address: &str,
         message: Message,
     ) {
-        let model = self.model(to);
+        let runs_c = (self.nodes.iter()).any(|slot| slot.is_c && slot.local_node.id == to);
         // The C dqlite model would treat entries that it has compacted, or is still writing, as new.
-        let message = match model {
-            Some(_) => message,
-            None => self.with_overlap(process, message),
+        let message = if runs_c {
+            message
+        } else {
+            self.with_overlap(process, message)
         };
-        if let (Some(_), Message::AppendEntries(append)) = (model, &message)
+        if runs_c
+            && let Message::AppendEntries(append) = &message
             && append.entries.iter().any(|entry| entry.has_deltas())
         {
             return self.fail_at(node, "sends page deltas to a node that cannot read them");
         }
-        let runs_c = model == Some(Program::C);
         self.trace(|| format!("n{} -> n{to} {}", node + 1, brief(&message)));
         let driver = process.machine.driver();
         let claims = self.nodes[node].claims.sends(
@@ -59,13 +60,6 @@ impl World {
             process.outbound.wait(local, to, address, chunks);
             self.dial(node, process);
         }
-    }
-
-    /// Returns the program of a node that runs a model.
-    fn model(&self, id: u64) -> Option<Program> {
-        let mut models = self.nodes.iter().filter(|slot| slot.is_c);
-        let slot = models.find(|slot| slot.local_node.id == id)?;
-        Some(slot.program)
     }
 
     /// Randomly extends an append backwards, so that it overlaps entries that were already sent.
@@ -293,7 +287,7 @@ fn greeting(local_node: &Identity, cluster: Option<ClusterId>, to: u64, address:
     bytes.into()
 }
 
-/// Returns the handshake of C dqlite or an earlier dq release.
+/// Returns the handshake of C dqlite.
 pub(super) fn legacy_greeting(local_node: &Identity) -> Bytes {
     let mut bytes = PROTOCOL_V1.to_le_bytes().to_vec();
     let (id, address) = (local_node.id, local_node.address.as_bytes());

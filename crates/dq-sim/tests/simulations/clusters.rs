@@ -4,7 +4,6 @@
 //! `DQ_SIM_PLANS=500` runs as many seeds of each, from `DQ_SIM_FIRST` on.
 
 use dq_raft::ReadMode;
-use dq_raft::c_node::Program;
 use dq_sim::{Fault, Plan, Report, seeded};
 
 fn number(name: &str, default: u64) -> u64 {
@@ -25,7 +24,7 @@ fn check(change: impl Fn(u64, &mut Plan)) -> Vec<Report> {
         (plan.chaos, plan.fault_interval) = (4_000_000, 400_000);
         (plan.clients, plan.think, plan.bursts) = (1, 5_000, (300_000, 15_000));
         (plan.churn, plan.alone, plan.standbys) = (false, false, false);
-        (plan.c_nodes, plan.early_nodes) = (Vec::new(), Vec::new());
+        plan.c_nodes = Vec::new();
         plan.retuned = false;
         plan.deferred_for = plan.deferred_for.min(600_000);
         change(seed, &mut plan);
@@ -78,13 +77,9 @@ fn distant_cluster_loses_leaders_with_several_entries_in_flight() {
 }
 
 #[test]
-fn cluster_grows_from_any_bootstrap_implementation() {
-    check(|seed, plan| {
-        let early = [Program::DqWithoutPieces, Program::DqWithPieces];
+fn cluster_grows_from_a_c_node() {
+    check(|_, plan| {
         plan.c_nodes = vec![1];
-        if let Some(program) = early.get(seed as usize % 3) {
-            plan.early_nodes = vec![(1, *program)];
-        }
         plan.snapshot_threshold = 8;
         plan.snapshot_trailing = 8;
         plan.faults = vec![Fault::Kill];
@@ -92,12 +87,10 @@ fn cluster_grows_from_any_bootstrap_implementation() {
 }
 
 #[test]
-fn chunked_transactions_respect_older_members() {
+fn chunked_transactions_respect_c_members() {
     let reports = check(|seed, plan| {
-        let early = [Program::DqWithPieces, Program::DqWithoutPieces];
         plan.mode = ReadMode::Quorum;
-        plan.c_nodes = vec![2];
-        plan.early_nodes = vec![(2, early[seed as usize % 2])];
+        plan.c_nodes = Vec::from_iter((seed % 2 == 1).then_some(2));
         plan.limits.chunks = 4 << 10;
         plan.faults = vec![Fault::Kill, Fault::Isolate];
     });
@@ -109,15 +102,12 @@ fn chunked_transactions_respect_older_members() {
 }
 
 #[test]
-fn page_deltas_come_and_go_among_older_members() {
+fn page_deltas_come_and_go_among_c_members() {
     let reports = check(|seed, plan| {
         plan.page_deltas = 800;
-        // In a shorter run, most seeds never make the older node a spare under a leader that writes deltas.
+        // In a shorter run, most seeds never make the C node a spare under a leader that writes deltas.
         plan.chaos = 24_000_000;
         plan.c_nodes = vec![3];
-        if seed % 4 == 0 {
-            plan.early_nodes = vec![(3, Program::DqWithPieces)];
-        }
         // Deltas are only written while that node is a spare, or no member.
         (plan.churn, plan.alone) = (seed % 3 > 0, seed % 3 == 0);
         (plan.spares_majority, plan.leaders_disks) = (false, false);

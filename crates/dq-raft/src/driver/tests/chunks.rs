@@ -97,40 +97,9 @@ fn promotion_of_c_node_blocks_chunks() {
 }
 
 #[test]
-fn early_release_gets_chunks_only_if_supported() {
-    for reads in [false, true] {
-        let mut bench = leader();
-        bench.receive(3, result(2, 0, 72, dq()));
-        bench.durable();
-        bench.sent();
-        // It advertises no features.
-        let early = || Some(HeartbeatAck::default());
-        bench.receive(2, result(2, 71, 1, early()));
-        assert!(bench.driver.is_unsure_of_pieces());
-        assert_eq!(obstacle(&bench), Some(2));
-        bench.driver.found_pieces(2, reads);
-        assert!(!bench.driver.is_unsure_of_pieces());
-        let expected = (!reads).then_some(2);
-        assert_eq!(obstacle(&bench), expected);
-        for _ in 0..3 {
-            bench.pass(60);
-            bench.receive(2, result(2, 72, 1, early()));
-        }
-        let sent = bench.appends_to(2);
-        let chunks = sent.iter().flat_map(|append| &append.entries);
-        assert_eq!(chunks.filter(|entry| entry.is_piece()).count() > 0, reads);
-        assert_eq!(bench.wants_snapshot(), !reads);
-        // The next process at that address may run a different release.
-        bench.driver.unreachable(2);
-        assert_eq!(obstacle(&bench), Some(2));
-        assert!(bench.driver.is_unsure_of_pieces());
-    }
-}
-
-#[test]
 fn only_a_member_that_has_responded_objects_to_chunks() {
-    let early = Some(HeartbeatAck::default());
-    for (echo, expected) in [(None, Some(2)), (early, Some(2)), (dq(), None)] {
+    let featureless = Some(HeartbeatAck::default());
+    for (echo, expected) in [(None, Some(2)), (featureless, Some(2)), (dq(), None)] {
         let mut bench = leader();
         bench.receive(3, result(2, 0, 72, dq()));
         assert_eq!(obstacle(&bench), Some(2));

@@ -387,7 +387,6 @@ fn stale_entries_on_c_follower_never_count() {
     // leads.
     let durable = log(&voters(3), &[1, 2, 2, 2]);
     let options = c_node::Options {
-        program: c_node::Program::C,
         id: 2,
         election_ms: 300,
         heartbeat_ms: 50,

@@ -94,19 +94,17 @@ fn ask(connector: &Connector, address: &str) -> io::Result<ProbeResponse> {
         Ok(())
     })?;
     probed.cluster = cluster_of(&mut stream)?;
-    // C dqlite and earlier releases reject STATUS, each in their own way.
-    let known = exchange(&mut stream, &[Request::Status], |response| {
+    // C dqlite rejects STATUS or closes the connection, and has responded all the same.
+    let _ = exchange(&mut stream, &[Request::Status], |response| {
         if let Response::Rows(rows) = response {
-            probed.reads_chunks = true;
             read_status(rows, &mut probed);
         }
         Ok(())
     });
-    probed.reads_chunks &= known.is_ok();
     Ok(probed)
 }
 
-/// Takes the id, the disk's state and whether the node votes from a STATUS response. Early releases lack those columns.
+/// Takes the id, the disk's state and whether the node votes from a STATUS response.
 fn read_status(mut rows: Rows<'_>, probed: &mut ProbeResponse) {
     let mut row = Vec::new();
     if rows.next_row(&mut row).is_err() {

@@ -115,11 +115,6 @@ impl Replica {
                 return self.raft.mark_due();
             }
         }
-        for Polled { id, response } in &genuine {
-            if let Some(response) = response {
-                self.raft.driver.found_pieces(*id, response.reads_chunks);
-            }
-        }
         let members = self.raft.driver.configuration();
         self.raft.members.roles.polled(&genuine, members);
         self.adjust_roles();

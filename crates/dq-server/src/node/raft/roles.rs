@@ -65,7 +65,7 @@ pub struct Polled {
 /// A member's view of itself and its cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ProbeResponse {
-    /// The id of the node that responded. C dqlite and earlier releases do not report it.
+    /// The id of the node that responded. C dqlite does not report it.
     pub id: Option<u64>,
     /// The identity of its cluster, if it has one.
     pub cluster: Option<ClusterId>,
@@ -77,9 +77,6 @@ pub struct ProbeResponse {
     pub leader: u64,
     /// The members in its log. Empty if it has no log.
     pub members: Configuration,
-    /// The member supports chunked transactions. This is inferred from its support for STATUS, which was added with
-    /// them.
-    pub reads_chunks: bool,
     /// The member cannot store entries.
     pub has_disk_trouble: bool,
     /// The member neither votes nor campaigns until it has caught up, as after a rebuild.
@@ -212,11 +209,10 @@ impl Replica {
         }
     }
 
-    /// Returns when the leader next polls the members, either for role management or to learn whether they support
-    /// chunked transactions.
+    /// Returns when the leader next polls the members, if it manages their roles.
     pub(crate) fn poll_deadline(&self) -> Option<u64> {
         let roles = &self.raft.members.roles;
-        let is_due = self.settings.roles.is_some() || self.raft.driver.is_unsure_of_pieces();
+        let is_due = self.settings.roles.is_some();
         (self.leadership.leader.is_some() && is_due && !roles.polling).then_some(roles.next_poll)
     }
 
