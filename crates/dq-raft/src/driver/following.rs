@@ -15,9 +15,6 @@ const RESPONSES_PER_TIMEOUT: u64 = 4;
 pub(super) struct Following {
     leader: u64,
     term: u64,
-    /// That append did not match the log, so the next one is a probe. A leader that runs dq up to 0.2.0 would send it
-    /// again for each empty response. A leader that needs this node's response cannot commit until it has arrived anyway.
-    is_probed: bool,
     /// The time of that append or of the last empty response, in ms.
     responded_at: u64,
     /// The highest commit index that a leader has stated. It may be beyond the log.
@@ -26,12 +23,11 @@ pub(super) struct Following {
 
 impl Driver {
     /// Notes an append that raft-rs has handled.
-    pub(super) fn follow(&mut self, from: u64, append: &AppendEntries, matches: bool) {
+    pub(super) fn follow(&mut self, from: u64, append: &AppendEntries) {
         if self.leader_id() == from {
             self.following = Following {
                 leader: from,
                 term: append.term,
-                is_probed: !matches,
                 responded_at: self.clock.now(),
                 commit_index: self.following.commit_index.max(append.leader_commit),
             };
@@ -54,7 +50,7 @@ impl Driver {
         let now = self.clock.now();
         self.contacts.insert(from, now);
         let interval = self.options.election_timeout_ms / RESPONSES_PER_TIMEOUT;
-        if !self.following.is_probed && now >= self.following.responded_at + interval {
+        if now >= self.following.responded_at + interval {
             self.following.responded_at = now;
             self.send_empty_response();
         }

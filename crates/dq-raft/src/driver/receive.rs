@@ -224,7 +224,7 @@ impl Driver {
         self.check_append_for_stale_configuration(&append, matches);
         self.step(message);
         self.acknowledge_append(from, &append, matches);
-        self.follow(from, &append, matches);
+        self.follow(from, &append);
         Ok(())
     }
 

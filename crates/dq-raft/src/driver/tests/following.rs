@@ -78,10 +78,10 @@ fn disk_holds_a_follower_back_once_the_others_commit() {
 }
 
 #[test]
-fn slow_probe_gets_no_responses_and_no_election() {
+fn slow_probe_gets_empty_responses_too() {
     let mut bench = follower();
     bench.receive(2, append(2, (3, 2), 3, &[]));
     bench.sent();
     trickle(&mut bench, 2, 2);
-    assert_eq!(bench.sent(), []);
+    assert_eq!(bench.sent(), vec![(2, result(2, 0, 0, dq())); 20]);
 }
