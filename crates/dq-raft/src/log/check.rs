@@ -23,7 +23,7 @@ use crate::log::torn;
 use crate::types::LogEntry;
 
 /// The files in which a node keeps state outside of its log.
-const STATE_FILES: [&str; 10] = [
+const STATE_FILES: [&str; 9] = [
     rebuild::REBUILT_FILE,
     rebuild::REBUILDING_FILE,
     PAGE_FILE,
@@ -31,7 +31,6 @@ const STATE_FILES: [&str; 10] = [
     identity::CLUSTER_FILE,
     LOST_LOG_FILE,
     succession::ENDED_FILE,
-    succession::LEFT_OUT_FILE,
     succession::RENEW_FILE,
     // The lease file of `dq-server`.
     "dq-promise",

@@ -19,12 +19,8 @@ pub use forced::{affected_addresses, earlier_addresses, replace_members};
 /// The file that fences a directory off. It holds the reason why no node may start there.
 pub const ENDED_FILE: &str = "dq-ended";
 
-/// A record of the last recovery, which dq wrote before 0.2. It is never read, but must not outlive that recovery, in
-/// case the node is downgraded.
-pub(super) const LEFT_OUT_FILE: &str = "dq-left-out";
-
 /// An intent marker that exists while the log is being set aside, so that the next start finishes the job after a
-/// crash. Earlier releases wrote it while the node was running.
+/// crash. In a directory of an earlier release, it may date from while the node was running.
 pub(super) const RENEW_FILE: &str = "dq-renew";
 
 /// Reads a small text file, replacing invalid UTF-8. Returns `None` if it does not exist.
@@ -74,7 +70,6 @@ pub fn finish_setting_aside<D: Disk>(disk: &D, now_nanos: u64) -> Result<bool, D
     let markers = [
         CLUSTER_FILE,
         ENDED_FILE,
-        LEFT_OUT_FILE,
         LOST_LOG_FILE,
         PAGE_FILE,
         SYNCED_FILE,

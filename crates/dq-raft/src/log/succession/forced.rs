@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use dq_wire::{Configuration, Server};
 
-use super::{ENDED_FILE, LEFT_OUT_FILE, RENEW_FILE};
+use super::{ENDED_FILE, RENEW_FILE};
 use crate::disk::{self, Disk, DiskError};
 use crate::log::data_dir::DataDir;
 use crate::log::generation;
@@ -74,7 +74,7 @@ pub fn replace_members<D: Disk>(
     let term = generation::skip_ahead(current_term, random);
     let entry = dir.force_configuration_in_term(members, term, options)?;
     ClusterId::after_recovery(ClusterId::read(disk)?, random).write(disk)?;
-    for name in [LEFT_OUT_FILE, RENEW_FILE, ENDED_FILE] {
+    for name in [RENEW_FILE, ENDED_FILE] {
         disk::remove_durably(disk, name)?;
     }
     Ok(entry)

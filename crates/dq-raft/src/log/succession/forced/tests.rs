@@ -67,10 +67,8 @@ fn recovery_removes_the_markers_of_the_former_cluster() {
     let dir = Directory::new();
     let disk = dir.0.disk();
     set_end(disk, "any reason").unwrap();
-    disk::replace(disk, LEFT_OUT_FILE, b"1\nlost 1 a\nentry 2\n").unwrap();
     dir.recover(&voters(&[3]));
     assert_eq!(end(disk), Ok(None));
-    assert!(!disk.files().contains_key(LEFT_OUT_FILE));
 }
 
 #[test]
