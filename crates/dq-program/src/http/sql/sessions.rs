@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use dq_client::batch::{self, Encoded};
-use dq_client::{Attempts, Config, Connection, Error, ErrorKind, Pool, PoolGroup, Result, RetryOn};
+use dq_client::{Attempts, Config, Error, ErrorKind, Pool, PoolGroup, Result, RetryOn};
 use dq_wire::batch::{NO_LEADER, Options};
 use tokio::sync::OwnedSemaphorePermit;
 
@@ -144,7 +144,7 @@ impl Sessions {
         let mut attempts = Attempts::on_failover(batch.read_only);
         loop {
             match run_on_leader(&database.leader, &batch, options, has_sent_writes).await {
-                // An older leader cannot restrict a session or qualify columns, but may still confirm that this node is current.
+                // A C dqlite leader cannot restrict a session or qualify columns, but may still confirm that this node is current.
                 Err(error) if batch.read_only && error.kind() == ErrorKind::Unsupported => {
                     return self.run_locally(&database, &batch).await.or(Err(error));
                 }
@@ -237,34 +237,17 @@ async fn run_on_leader(
     options: &Options,
     has_sent_writes: &mut bool,
 ) -> Result<Vec<u8>> {
-    let mut connection = batch::get(pool).await?;
-    if options.qualify_columns {
-        connection = check_qualifies_columns(connection).await?;
-    }
+    let connection = batch::get(pool).await?;
     *has_sent_writes = !batch.read_only;
     match batch::run(connection, batch).await? {
         (_, Some(results)) => Ok(results),
-        (connection, None) => fallback::run(connection, batch.clone()).await,
-    }
-}
-
-/// Tries the flag in an empty batch. An earlier dq closes the connection, which would leave a write's outcome unknown.
-async fn check_qualifies_columns(connection: Connection) -> Result<Connection> {
-    let options = Options {
-        qualify_columns: true,
-        ..Options::default()
-    };
-    let empty = Arc::new(Encoded {
-        body: options.begin(),
-        read_only: true,
-    });
-    match batch::run(connection, &empty).await {
-        Ok((connection, Some(_))) => Ok(connection),
-        Err(error) if !is_disconnect(&error) => Err(error),
-        _ => {
-            let message = "the leader did not accept qualify_columns: upgrade it, or name the columns with AS";
+        (_, None) if options.qualify_columns => {
+            *has_sent_writes = false;
+            let message = "the leader runs C dqlite, which cannot honour qualify_columns: transfer the leadership, or name \
+                           the columns with AS";
             Err(Error::new(ErrorKind::Unsupported, message))
         }
+        (connection, None) => fallback::run(connection, batch.clone()).await,
     }
 }
 
