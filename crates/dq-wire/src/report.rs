@@ -32,7 +32,7 @@ pub struct NodeReport {
     /// How many of the initial nodes have yet to join the cluster that this node bootstrapped.
     #[prost(uint64, tag = "6")]
     pub members_awaited: u64,
-    /// The node's own id; absent from earlier releases, like the next two.
+    /// The node's own id.
     #[prost(uint64, optional, tag = "7")]
     pub id: Option<u64>,
     /// The address that the node advertises.
@@ -41,10 +41,10 @@ pub struct NodeReport {
     /// The id of the leader that the node follows, or 0. Unlike the response to LEADER, it is also set on a standby.
     #[prost(uint64, optional, tag = "9")]
     pub follows: Option<u64>,
-    /// The term of the last entry in the node's log; absent from earlier releases.
+    /// The term of the last entry in the node's log.
     #[prost(uint64, optional, tag = "10")]
     pub last_term: Option<u64>,
-    /// The node enforces the rights in client certificates. Earlier releases do not.
+    /// The node enforces the rights in client certificates. Always true: `status` of the previous release warns otherwise.
     #[prost(bool, tag = "11")]
     pub checks_rights: bool,
     /// The node is configured to write page deltas when it leads.
@@ -56,13 +56,13 @@ pub struct NodeReport {
     /// The node's log may contain page deltas.
     #[prost(bool, tag = "14")]
     pub log_has_deltas: bool,
-    /// The number of standbys that a leader maintains; absent like `voters_wanted`, and from dq up to 0.5.0.
+    /// The number of standbys that a leader maintains; absent like `voters_wanted`.
     #[prost(uint64, optional, tag = "15")]
     pub standbys_wanted: Option<u64>,
     /// The clients that have kept other writers from a write lock for at least 10 s; only from a leader.
     #[prost(message, repeated, tag = "16")]
     pub blockers: Vec<BlockerReport>,
-    /// The node's newest snapshot is a checkpoint. dq 0.8.0 does not say so.
+    /// The node's newest snapshot is a checkpoint.
     #[prost(bool, tag = "17")]
     pub has_checkpoint: bool,
     /// The node would bootstrap a cluster of its own if it lost its directory.
@@ -99,6 +99,7 @@ pub struct RequestReport {
 }
 
 /// A node's machine and process.
+// Tag 9 is reserved, because the previous release still sends it.
 #[derive(Clone, PartialEq, Eq, Message)]
 #[non_exhaustive]
 pub struct HostReport {
@@ -126,10 +127,7 @@ pub struct HostReport {
     /// The newest time that this node's continuous backup can restore, in seconds since 1970.
     #[prost(uint64, optional, tag = "8")]
     pub restorable_until: Option<u64>,
-    /// Identifies the directory of this node's backups, for dq 0.3, which itself reports a bucket's URL here too.
-    #[prost(string, optional, tag = "9")]
-    pub backup_store: Option<String>,
-    /// How this node makes backups while it leads; absent up to dq 0.3.
+    /// How this node makes backups while it leads.
     #[prost(message, optional, tag = "10")]
     pub backup_settings: Option<BackupSettings>,
     /// The number of stored pages that are known to be damaged, and have not been repaired.

@@ -15,7 +15,7 @@ use crate::{Result, lock};
 const TIMEOUT: Duration = Duration::from_secs(5);
 const GRACE: Duration = Duration::from_millis(250);
 
-/// The options by node id. They are `None` for a release that does not report them.
+/// The options by node id. They are `None` for a node that has only just started.
 #[derive(Clone, Default)]
 pub(crate) struct Others(pub(super) BTreeMap<u64, Option<BackupSettings>>);
 
@@ -25,9 +25,7 @@ impl Others {
         let mut keep = own.keep;
         for (id, other) in &self.0 {
             let Some(other) = other else {
-                bail!(
-                    "node {id} runs an earlier release, which does not report its --backup-keep: upgrade it"
-                );
+                bail!("node {id} has not reported its --backup-keep yet");
             };
             let every = Duration::from_millis(other.every_ms);
             keep = keep.max(Retention::of(every, other.keep).count(own.every));

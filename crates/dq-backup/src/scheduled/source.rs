@@ -98,7 +98,6 @@ pub(crate) struct Local {
     pub(super) id: u64,
     directory: PathBuf,
     pub(super) settings: BackupSettings,
-    is_store_local: bool,
     pub(super) poll: Poll,
     pub(super) meter: Meter,
     /// Its reads are confirmed by a quorum.
@@ -114,14 +113,13 @@ impl Local {
     pub(crate) fn new(
         node: &Node,
         directory: &Path,
-        store: &dyn Store,
+        _: &dyn Store,
         settings: &Settings,
     ) -> Result<Local> {
         Ok(Local {
             id: node.id(),
             directory: directory.to_owned(),
             settings: settings.to_wire(),
-            is_store_local: store.local().is_some(),
             poll: Poll::default(),
             meter: node.meter().clone(),
             reader: node.reader("none")?.timeout(CONFIRM_TIMEOUT),
@@ -146,7 +144,6 @@ impl Local {
         let mut metrics = lock(&self.reported).take().unwrap_or_default();
         metrics.failures += 1;
         self.meter.set_backup_settings(BackupSettings::default());
-        self.meter.set_backup_store(None);
         self.meter.set_backup_location(BackupLocation::NotForeign);
         self.meter.set_backups(metrics);
         self.meter.set_backup_failure(Some(WHY.to_owned()));
@@ -211,9 +208,6 @@ impl Source for Local {
         let mut settings = self.settings.clone();
         settings.store.clone_from(&progress.store);
         self.meter.set_backup_settings(settings);
-        // dq 0.3 would compare the id of a bucket with its URL.
-        self.meter
-            .set_backup_store(progress.store.clone().filter(|_| self.is_store_local));
         self.meter.set_backups(progress.metrics);
         self.meter.set_backup_failure(progress.failure.clone());
     }

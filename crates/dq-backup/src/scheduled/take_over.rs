@@ -159,9 +159,6 @@ fn writes_at(
         .status_at(address)?
         .and_then(|it| it.report.host)
         .unwrap_or_default();
-    let used = host
-        .backup_settings
-        .and_then(|it| it.store)
-        .or(host.backup_store);
+    let used = host.backup_settings.and_then(|it| it.store);
     Ok(used.is_some() && used.as_deref() == store)
 }

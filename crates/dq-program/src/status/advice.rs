@@ -148,15 +148,10 @@ impl Report {
         let if_lost = format!(" If the voters are permanently lost, {SEE_RECOVERY}.");
         let leader = self.leader().filter(|_| self.has_distant_majority());
         if let Some(leader) = leader.or(self.findings.distant_leader) {
-            let if_lost = if self.findings.is_unconfirmed {
-                if_lost.as_str()
-            } else {
-                ""
-            };
             return Some(format!(
                 "Node {leader} is reported to lead, but this machine cannot reach {gone}: clients must reach the \
                  members at these addresses, so check the network, or run the command on a member's machine. If a node \
-                 has just stopped, start it.{if_lost}"
+                 has just stopped, start it."
             ));
         }
         let roles: Vec<Role> = self.responding().map(|seen| seen.member.role).collect();
@@ -286,7 +281,7 @@ impl Report {
         } else if self.is_behind(seen) && self.may_refuse_snapshot(seen) {
             format!(
                 "node {id} at {address} is not catching up: C dqlite 1.18.7 and later accept no snapshot above 500 MiB, so \
-                 unless it runs an earlier release, replace it with a dq node"
+                 unless it runs an older C dqlite, replace it with a dq node"
             )
         } else if self.is_behind(seen) {
             format!(

@@ -8,7 +8,7 @@ use super::notes::RESTORABLE_AGE_MAX;
 use super::{MemberState, Report, name};
 
 impl MemberState {
-    /// Returns nothing if the member is down, or runs a release that does not report its options.
+    /// Returns nothing if the member is down, or has only just started.
     fn backup_settings(&self) -> Option<&BackupSettings> {
         self.host()?.backup_settings.as_ref()
     }
@@ -51,11 +51,7 @@ impl Report {
     pub(crate) fn unshared_backups(&self) -> impl Iterator<Item = (String, &str)> {
         let leader = self.members.iter().find(|seen| seen.leads());
         self.members.iter().filter_map(move |seen| {
-            let both = [seen, leader?];
-            let [own, current] = match both.map(MemberState::backup_settings) {
-                [Some(own), Some(current)] => [own, current].map(|it| it.store.as_deref()),
-                _ => both.map(|it| it.host()?.backup_store.as_deref()),
-            };
+            let [own, current] = [seen, leader?].map(|it| it.backup_settings()?.store.as_deref());
             (own? != current?).then_some((name(seen), own?))
         })
     }
@@ -70,12 +66,7 @@ impl Report {
             let mut note = |text: &str| notes.push(format!("{}: {text}", name(seen)));
             let own = match seen.backup_settings() {
                 Some(own) if own.is_on() => own,
-                None if seen.node.is_some() => {
-                    note(
-                        "its release does not report its backup options, so upgraded leaders delete no backups: upgrade it",
-                    );
-                    continue;
-                }
+                None if seen.node.is_some() => continue,
                 _ => {
                     note("it runs without --backup-to, so nothing is backed up while it leads");
                     continue;

@@ -83,17 +83,15 @@ impl MemberState {
             };
             return (State::Unreachable(why, None), None);
         }
-        // With manual roles, and up to dq 0.6, only voters name the leader to clients.
+        // With manual roles, only voters name the leader to clients.
         let follows = report.and_then(|report| report.follows);
         let follows = follows.filter(|id| *id != 0 && member.role == Role::Standby);
         (State::Responds(leader.or(follows)), node)
     }
 
-    /// Returns whether this is a standby that cannot say whom it follows, because it runs C dqlite or an earlier
-    /// release.
+    /// Returns whether this is a standby that cannot say whom it follows, because it runs C dqlite.
     fn hides_leader(&self) -> bool {
-        let tells = |node: &NodeStatus| node.report.follows.is_some();
-        self.member.role == Role::Standby && !self.node.as_ref().is_some_and(tells)
+        self.member.role == Role::Standby && self.node.is_none()
     }
 
     /// Returns whether the member responds, but without details.
@@ -159,7 +157,7 @@ impl Report {
         seen.find(|seen| seen.member.id == leader)?.node.as_ref()
     }
 
-    /// Returns what the leader says about another member; nothing if it runs an earlier release.
+    /// Returns what the leader says about another member; nothing if it runs C dqlite.
     fn leader_report(&self, seen: &MemberState) -> Option<&MemberReport> {
         let mut members = self.leader_status()?.report.members.iter();
         members.find(|member| member.id == seen.member.id)
@@ -495,13 +493,18 @@ pub(crate) mod tests {
         for (follows, is_settled, text) in [
             (Some(1), true, "follows node 1"),
             (Some(0), false, "knows no leader"),
-            (None, true, "reachable"),
         ] {
             let mut report = report("vvvb", Some(1));
             responds_with(&mut report.members[3], |node| node.report.follows = follows);
             assert_eq!(report.is_settled(), is_settled, "{follows:?}");
             assert_has(&report.to_string(), &format!("3  {text}\n"));
         }
+
+        let mut report = report("vvvb", Some(1));
+        let on_c = &mut report.members[3];
+        (on_c.state, on_c.node) = MemberState::interpret(&on_c.member, None, None);
+        assert!(report.is_settled());
+        assert_has(&report.to_string(), "  reachable\n");
     }
 
     #[test]
@@ -575,10 +578,9 @@ pub(crate) mod tests {
         let mut standby = report("Vb", Some(1));
         standby.findings.distant_leader = Some(1);
         assert!(!standby.verdict().contains("Recover"));
-        standby.findings.is_unconfirmed = true;
         let mut moved = report("VB", None);
         moved.findings.moved = vec![(moved.members[1].member.clone(), "new:1".to_owned())];
-        for report in [standby, moved, report("sVV", None)] {
+        for report in [moved, report("sVV", None)] {
             assert_has(&report.verdict(), "Recover from a lost majority");
         }
     }

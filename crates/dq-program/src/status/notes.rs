@@ -153,16 +153,12 @@ impl Report {
         let mut hosts = self.members.iter().filter_map(MemberState::host);
         let has_tls = hosts.any(|host| host.certificate.is_some());
         let leads = self.leader() == Some(seen.member.id);
-        let software = match &seen.node {
-            _ if seen.silence().is_some() => return None,
-            None if leads || has_tls => "C dqlite",
-            Some(node) if has_tls && !node.report.checks_rights => "an earlier release of dq",
-            _ => return None,
-        };
         let verb = if leads { "leads and runs" } else { "runs" };
-        Some(format!(
-            "it {verb} {software}, which checks no access rights: every client may do everything there"
-        ))
+        (seen.runs_c_dqlite() && (leads || has_tls)).then(|| {
+            format!(
+                "it {verb} C dqlite, which checks no access rights: every client may do everything there"
+            )
+        })
     }
 
     /// Reports why the leader writes whole pages although a member is configured for deltas.
@@ -327,7 +323,6 @@ mod tests {
             host.certificate_expires = Some(1000 * DAY);
             host.last_backup = Some(700 * DAY);
             node.report.voters_wanted = Some(3);
-            node.report.checks_rights = true;
             change(seen.member.id, node, &mut host);
             node.report.host = Some(host);
         }
@@ -421,12 +416,6 @@ mod tests {
 
     #[test]
     fn members_that_check_no_rights_are_named() {
-        let earlier = notes("vvv", |id, node, _| node.report.checks_rights = id != 2);
-        assert_eq!(earlier.len(), 1);
-        assert!(earlier[0].starts_with(
-            "node 2 at 10.0.0.2:9000: it runs an earlier release of dq, which checks no"
-        ));
-
         let mut all_c = report("vvv", Some(1));
         all_c.members.iter_mut().for_each(|seen| seen.node = None);
         let found = all_c.notes(UNIX_EPOCH);

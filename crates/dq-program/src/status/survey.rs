@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use dq_client::{Cluster, Member, NodeStatus, Obstacle, Role};
+use dq_client::{Cluster, Member, NodeStatus, Obstacle};
 
 use super::{MemberState, Report};
 use crate::Result;
@@ -21,8 +21,6 @@ const RETRIES: usize = 2;
 pub(super) struct Findings {
     /// A leader that some node is following, although it does not respond at its own address.
     pub(super) distant_leader: Option<u64>,
-    /// No voter names a leader. Up to dq 0.4, a standby goes on naming one that is lost.
-    pub(super) is_unconfirmed: bool,
     /// A node that is no longer a member, if only such nodes respond.
     pub(super) removed: Option<u64>,
     /// The members that are running with a different address, each with its new one.
@@ -103,7 +101,6 @@ impl Report {
             };
             let Some(leader) = report.leader().and_then(|id| report.member(id)) else {
                 report.findings.distant_leader = report.distant_leader(&views);
-                report.findings.is_unconfirmed = views.iter().all(|view| view.leader.is_none());
                 report.findings.removed = report.removed(&views);
                 report.findings.moved = moved(&members, &views);
                 return Ok(report);
@@ -163,13 +160,8 @@ impl Report {
     }
 
     fn distant_leader(&self, views: &[View]) -> Option<u64> {
-        // Voters know better: up to dq 0.4, a standby never forgets its leader.
-        let has_voter = self
-            .responding()
-            .any(|seen| seen.member.role == Role::Voter);
         views
             .iter()
-            .filter(|view| view.leader.is_some() || !has_voter)
             .filter_map(View::follows)
             .find(|id| self.responding().all(|seen| seen.member.id != *id))
     }

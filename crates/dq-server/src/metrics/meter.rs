@@ -136,12 +136,6 @@ impl Meter {
         self.mailbox.send(Mail::Host(self.host.report().into()));
     }
 
-    /// Sets the id of the backups' store, for the next status report.
-    #[doc(hidden)]
-    pub fn set_backup_store(&self, id: Option<String>) {
-        self.host.backups().store = id;
-    }
-
     /// Sets the options of the backups, for the metrics and the next status report.
     #[doc(hidden)]
     pub fn set_backup_settings(&self, settings: BackupSettings) {

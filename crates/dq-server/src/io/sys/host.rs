@@ -35,8 +35,6 @@ pub(crate) struct Backups {
     pub metrics: Option<BackupMetrics>,
     /// The error of the last backup, if it failed.
     pub failure: Option<String>,
-    /// The id of their store.
-    pub store: Option<String>,
     pub settings: BackupSettings,
 }
 
@@ -104,7 +102,6 @@ impl Host {
         report.backup_gap_from = gap.map(|(from, _)| unix_seconds(from));
         report.backup_gap_to = gap.map(|(_, to)| unix_seconds(to));
         report.backup_failure = backups.failure.clone();
-        report.backup_store = backups.store.clone();
         report.backup_settings = Some(backups.settings.clone());
         report
     }
