@@ -3,13 +3,13 @@
 use std::fmt;
 use std::io::{self, Write};
 use std::str::FromStr;
-use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use dq_client::{ActiveStatement, Cluster, Member};
 use serde::Serialize;
 
 use crate::connect::Target;
+use crate::status::rough;
 use crate::{Result, json};
 
 #[derive(Debug, Args)]
@@ -135,7 +135,7 @@ impl fmt::Display for Table<'_> {
         let rows = self.0.iter().map(|(member, statement)| {
             [
                 id(*member, statement).to_string(),
-                duration(statement.age),
+                rough(statement.age),
                 statement.client.clone(),
                 line(&statement.database),
                 state(*member, &statement.state),
@@ -179,15 +179,6 @@ fn line(text: &str) -> String {
     words.join(" ")
 }
 
-fn duration(age: Duration) -> String {
-    match age.as_secs() {
-        0..=9 => format!("{:.1} s", age.as_secs_f64()),
-        seconds @ 10..=119 => format!("{seconds} s"),
-        seconds @ 120..=7199 => format!("{} min", seconds / 60),
-        seconds => format!("{} h", seconds / 3600),
-    }
-}
-
 /// A statement in `--json` output and on the dashboard.
 #[derive(Debug, Serialize)]
 pub(crate) struct StatementJson {
@@ -213,6 +204,8 @@ pub(crate) fn to_json(listed: &[(u64, ActiveStatement)]) -> Vec<StatementJson> {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     fn statement(id: u64, ms: u64, state: &str, sql: Option<&str>) -> ActiveStatement {
@@ -235,7 +228,7 @@ mod tests {
         let want = "\
 ID    TIME   CLIENT         DATABASE  STATE                       SQL
 1-57  2 min  10.0.0.9:5000  app       has a transaction open      -
-1-8   1.5 s  10.0.0.9:5000  app       waits to write, after 1-57  INSERT INTO t [2J
+1-8   1 s    10.0.0.9:5000  app       waits to write, after 1-57  INSERT INTO t [2J
 ";
         assert_eq!(Table(&listed).to_string(), want);
         let json = json::to_string(&to_json(&listed[1..]));

@@ -17,6 +17,7 @@ mod output;
 mod survey;
 
 pub(crate) use json::ReportJson;
+pub(crate) use notes::rough;
 use survey::Findings;
 
 /// A member's response.
@@ -297,13 +298,7 @@ fn is(disk: &str) -> String {
 
 /// Formats a number of bytes with a unit.
 pub(crate) fn size(bytes: u64) -> String {
-    match bytes >> 10 {
-        kib @ ..10_000 => format!("{kib} KiB"),
-        kib => match kib >> 10 {
-            mib @ ..10_000 => format!("{mib} MiB"),
-            mib => format!("{} GiB", mib >> 10),
-        },
-    }
+    indicatif::HumanBytes(bytes).to_string()
 }
 
 #[cfg(test)]
@@ -359,10 +354,10 @@ pub(crate) mod tests {
         assert_eq!(well.exit_code(), 0);
         let text = well.to_string();
         for line in [
-            "ID          ADDRESS        ROLE     VERSION       DATA    LAG  STATE",
-            "2           10.0.0.2:9000  voter    0.1.0     2048 KiB      0  leads",
-            "3           10.0.0.3:9000  voter    0.1.0     3072 KiB      1  follows node 2",
-            "4           10.0.0.4:9000  spare    0.1.0     4096 KiB      2  reachable",
+            "ID          ADDRESS        ROLE     VERSION         DATA    LAG  STATE",
+            "2           10.0.0.2:9000  voter    0.1.0       2.00 MiB      0  leads",
+            "3           10.0.0.3:9000  voter    0.1.0       3.00 MiB      1  follows node 2",
+            "4           10.0.0.4:9000  spare    0.1.0       4.00 MiB      2  reachable",
             "Healthy. The cluster tolerates the loss of 1 voter.",
         ] {
             assert!(text.lines().any(|found| found == line), "{line}\n{text}");

@@ -294,7 +294,7 @@ fn old_certificate(host: &HostReport, now: SystemTime) -> Option<String> {
     Some(format!("its certificate {file} {state}: replace the file"))
 }
 
-/// Formats a duration in its largest unit.
+/// Formats a duration in its largest unit. It rounds down, so a certificate never seems to last longer than it does.
 pub(crate) fn rough(time: Duration) -> String {
     let seconds = time.as_secs();
     let units = [(86_400, "days"), (3600, "hours"), (60, "min"), (1, "s")];
@@ -404,7 +404,7 @@ mod tests {
         });
         let want = [
             "node 1 at 10.0.0.1:9000: the last backup failed, and the last good one is 3 days old: access denied",
-            "node 2 at 10.0.0.2:9000: its disk has 500 MiB of 100 GiB free: free space there, before writes stop",
+            "node 2 at 10.0.0.2:9000: its disk has 500.00 MiB of 100.00 GiB free: free space there, before writes stop",
             "node 3 at 10.0.0.3:9000: its certificate /etc/dq/node.crt expires in 9 days: replace the file",
             "node 3 at 10.0.0.3:9000: it is 4999 log entries behind; if that number grows, its disk or network is too slow",
         ];

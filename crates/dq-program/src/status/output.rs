@@ -21,7 +21,7 @@ impl fmt::Display for Report {
         let version = version.unwrap_or(0).max("VERSION".len());
         writeln!(
             f,
-            "{:<10}  {:width$}  {:7}  {:version$}  {:>9}  {:>5}  STATE",
+            "{:<10}  {:width$}  {:7}  {:version$}  {:>11}  {:>5}  STATE",
             "ID", "ADDRESS", "ROLE", "VERSION", "DATA", "LAG"
         )?;
         for seen in &self.members {
@@ -32,7 +32,7 @@ impl fmt::Display for Report {
                 Some(node) => (release(node), size(node.database_bytes)),
                 None => ("-".to_owned(), "-".to_owned()),
             };
-            write!(f, "{program:version$}  {data:>9}  {lag:>5}  ")?;
+            write!(f, "{program:version$}  {data:>11}  {lag:>5}  ")?;
             match &seen.state {
                 State::Responds(_) if leader == Some(*id) => write!(f, "leads")?,
                 State::Responds(Some(other)) => write!(f, "follows node {other}")?,
