@@ -138,9 +138,8 @@ impl Interrupt {
 
     /// Sends a keepalive for a page session, unless a request is being sent, which could block for a long time.
     pub(crate) fn keep_alive(&self) {
-        // dq 0.1 evicts a holder that reports no progress, but work in SQLite's cache cannot be observed.
         if let Ok(state) = self.0.try_lock()
-            && state.notify(Notification::Progress).is_err()
+            && state.notify(Notification::Keepalive).is_err()
         {
             state.stream.shut_down();
         }
@@ -259,7 +258,7 @@ impl Conn {
             Ok(()) => Ok(self),
             Err(error) if error.kind() == ErrorKind::Protocol => {
                 let message = format!(
-                    "{} cannot enforce access rights: it runs C dqlite or an earlier release of dq",
+                    "{} cannot enforce access rights: it runs C dqlite",
                     self.address
                 );
                 Err(Error::new(ErrorKind::Unsupported, message))

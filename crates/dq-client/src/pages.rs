@@ -26,7 +26,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use dq_wire::codes::{BUSY, CANTOPEN, NOT_LEADER};
-use dq_wire::pages::{CommitId, Notification, PageRequest, PageResponse, SEEN_UNKNOWN};
+use dq_wire::pages::{CommitId, Notification, PageRequest, PageResponse};
 pub use dq_wire::pages::{NumberedPage, READ_PAGES_MAX, VersionId};
 use dq_wire::{PAGE_SIZE, Request};
 
@@ -87,7 +87,7 @@ impl From<Error> for PageError {
                 (code, error.message().to_owned())
             }
             _ if error.kind() == ErrorKind::Unsupported => {
-                let message = "a node, or its leader, runs C dqlite or an older dq, which cannot serve pages: \
+                let message = "a node, or its leader, runs C dqlite, which cannot serve pages: \
                                upgrade it, or transfer the leadership";
                 (CANTOPEN, message.to_owned())
             }
@@ -232,9 +232,8 @@ impl PageSession {
             return self.call(&pin(None), until, take);
         }
         self.client.clone().watermark().read(|seen| {
-            self.call(&pin(Some(seen)), until, |it| {
-                (it.applied.unwrap_or(SEEN_UNKNOWN), take(it))
-            })
+            self.call(&pin(Some(seen)), until, |it| Some((it.applied?, take(it))))?
+                .ok_or_else(incomplete_response)
         })
     }
 
@@ -526,6 +525,13 @@ fn is_rejection(error: &Error) -> bool {
 /// Returns whether another connection may do better. A commit is idempotent, because the leader recognizes its id.
 fn is_transient(error: &Error) -> bool {
     RetryOn::FailoverUnlessClosed.allows(error, true)
+}
+
+fn incomplete_response() -> Error {
+    Error::new(
+        ErrorKind::Protocol,
+        "the node has sent an incomplete response to a page request",
+    )
 }
 
 /// Converts the error of a transaction that has begun and has not committed. It is too late for "cannot open".

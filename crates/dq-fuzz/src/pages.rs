@@ -161,7 +161,6 @@ fn append_request(
         }
         5 => PageRequest::Notify(*u.choose(&[
             Notification::Keepalive,
-            Notification::Progress,
             Notification::Unlock,
             Notification::Release,
         ])?),

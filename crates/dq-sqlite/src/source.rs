@@ -243,10 +243,6 @@ impl Source for NodeSource {
                 self.stage = Stage::InTurn;
                 self.pin_granted(version)
             }
-            Grant::Alone(session, version) => {
-                self.leader = Some(session);
-                self.pin_granted(version)
-            }
             Grant::Remote(session, version, history) => {
                 (self.leader, self.is_remote) = (Some(session), true);
                 self.local.follow(version);

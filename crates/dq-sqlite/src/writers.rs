@@ -72,8 +72,6 @@ impl Link {
 pub(crate) enum Grant {
     /// In a turn, which it leaves with [`Writers::finish`].
     Turn(Version),
-    /// For itself.
-    Alone(PageSession, Version),
     /// For itself, on a version that this process lacks, and that the session has pinned. Its history is known if it
     /// descends from a local one.
     Remote(PageSession, VersionId, Option<u64>),
@@ -280,10 +278,7 @@ impl Writers {
         self.record_grant(&link.session);
         let is_confirmed = link.session.unconfirmed().is_none();
         let (grant, turn) = match version {
-            Some(head) if link.session.can_keep_lock() => {
-                (Grant::Turn(head.clone()), Some((link, head, is_confirmed)))
-            }
-            Some(version) => (Grant::Alone(link.session, version), None),
+            Some(head) => (Grant::Turn(head.clone()), Some((link, head, is_confirmed))),
             None => {
                 let history = update.changes.as_ref().map(|_| link.named.history);
                 (Grant::Remote(link.session, update.version, history), None)
@@ -302,7 +297,7 @@ impl Writers {
         local: &PageReader,
     ) -> Option<PageSession> {
         let head = self.latest(local);
-        if !session.can_keep_lock() || id_of(&head) != base {
+        if id_of(&head) != base {
             return Some(session);
         }
         let link = Link::new(session, &head);

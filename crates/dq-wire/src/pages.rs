@@ -27,7 +27,7 @@ pub const SILENCE_MS: u64 = 3000;
 /// Stands for a log index that the client does not know. No node reaches it, so the request is linearizable.
 pub const SEEN_UNKNOWN: u64 = u64::MAX;
 
-/// In the word of a LOCK's commit id, the flag of [`LockMode::Complete`]. Nodes before 0.6 ignore it.
+/// In the word of a LOCK's commit id, the flag of [`LockMode::Complete`].
 const COMPLETE: u64 = 1 << 48;
 
 /// Message types.
@@ -125,9 +125,7 @@ pub enum LockStatus {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Notification {
     /// The client is alive.
-    Keepalive,
-    /// The same. A node before 0.2 evicts a lock holder as idle unless it sends this one.
-    Progress,
+    Keepalive = 1,
     /// Gives up the lock or the place in its queue.
     Unlock,
     /// Gives up the pin as well.
@@ -141,8 +139,7 @@ pub enum PageRequest<'a> {
     Pin {
         /// The version whose pages the client has cached.
         cached: Option<VersionId>,
-        /// Makes it a local read: the node's own version will do once it has applied this log index. Nodes before 0.2
-        /// ignore it.
+        /// Makes it a local read: the node's own version will do once it has applied this log index.
         seen: Option<u64>,
     },
     /// Reads consecutive pages of the pinned version.
@@ -158,13 +155,13 @@ pub enum PageRequest<'a> {
         mode: LockMode,
         /// After this time in the queue the request fails with code 5, but the client keeps its place.
         wait_ms: u32,
-        /// Lets the transaction resume on another connection. Nodes before 0.2 ignore it.
+        /// Lets the transaction resume on another connection.
         id: Option<CommitId>,
         /// A leader that has applied this log index grants the lock without being confirmed. It needs `id`, and does not
         /// apply to [`LockMode::Resume`].
         seen: Option<u64>,
         /// The state of the client's own node after the writer has arrived, which can confirm the leader without a
-        /// heartbeat. It needs `seen`, and does not apply to [`LockMode::Plain`]. Nodes before 0.7 ignore it.
+        /// heartbeat. It needs `seen`, and does not apply to [`LockMode::Plain`].
         follower: Option<FollowerState>,
     },
     /// Sends some pages of a large transaction ahead of its commit.
@@ -176,7 +173,7 @@ pub enum PageRequest<'a> {
     Commit {
         /// The version that the transaction has read.
         base: VersionId,
-        /// Whether to pin the new version. Nodes before 0.2 ignore it.
+        /// Whether to pin the new version.
         pins: bool,
         /// The new size of the database in pages.
         page_count: u32,
@@ -184,9 +181,9 @@ pub enum PageRequest<'a> {
         total: u32,
         /// Its last pages, in ascending order.
         pages: Vec<NumberedPage<'a>>,
-        /// Keeps the lock for a transaction with this id. Only for a node that [can](PageResponse::can_keep_lock).
+        /// Keeps the lock for a transaction with this id.
         next: Option<CommitId>,
-        /// The leases that it depends on. Nodes up to 0.10 check only the first.
+        /// The leases that it depends on. The previous release checks only the first.
         fences: Vec<Fence>,
     },
     /// A message that gets no response.
@@ -202,11 +199,9 @@ pub struct PageResponse<'a> {
     pub outdated: Option<Vec<u32>>,
     /// Pages of the version.
     pub pages: Vec<NumberedPage<'a>>,
-    /// The result of a LOCK with a commit id, if the node supports those, or of a COMMIT that has kept the lock.
+    /// The result of a LOCK with a commit id, or of a COMMIT that has kept the lock.
     pub status: Option<LockStatus>,
-    /// With [`LockStatus::Granted`], whether the node lets a COMMIT keep the lock.
-    pub can_keep_lock: bool,
-    /// With the grant of a LOCK, whether the leader has been confirmed since the request. Nodes before 0.7 never say so.
+    /// With the grant of a LOCK, whether the leader has been confirmed since the request.
     pub is_confirmed: bool,
     /// A log index that includes the version, after a PIN with `seen` and the COMMIT of a LOCK with `seen`.
     pub applied: Option<u64>,
@@ -281,8 +276,7 @@ impl<'a> PageRequest<'a> {
                 }
             }
             _ => PageRequest::Notify(match r.u64()? {
-                0 => Notification::Keepalive,
-                1 => Notification::Progress,
+                1 => Notification::Keepalive,
                 2 => Notification::Unlock,
                 3 => Notification::Release,
                 _ => return Err(r.malformed("notification", 8)),
@@ -318,7 +312,6 @@ impl<'a> PageRequest<'a> {
                     LockMode::Pin(cached) => put_version(out, cached, 1),
                     LockMode::Complete(cached) => put_version(out, Some(cached), 1),
                     LockMode::Upgrade(base) => put_version(out, Some(base), 2),
-                    // An older node would close the connection at an unknown mode.
                     LockMode::Resume(base, _) => put_version(out, Some(base), 0),
                 }
                 put_u64(out, u64::from(*wait_ms));
@@ -383,7 +376,6 @@ impl<'a> PageResponse<'a> {
             outdated: None,
             pages: Vec::new(),
             status: None,
-            can_keep_lock: false,
             is_confirmed: false,
             applied: None,
         }
@@ -414,8 +406,7 @@ impl<'a> PageResponse<'a> {
             ..PageResponse::of(version)
         };
         if status == Some(0) {
-            let flags = read_optional(r)?.unwrap_or(0);
-            (response.can_keep_lock, response.is_confirmed) = (flags & 1 != 0, flags & 2 != 0);
+            response.is_confirmed = r.u64()? & 2 != 0;
         }
         Ok(response)
     }
@@ -440,10 +431,8 @@ impl<'a> PageResponse<'a> {
             Some(LockStatus::Granted(position)) => {
                 put_u64(out, 0);
                 put_position(out, position);
-                let flags = u64::from(self.can_keep_lock) | u64::from(self.is_confirmed) << 1;
-                if flags != 0 {
-                    put_u64(out, flags);
-                }
+                // Without flag 1, a client of the previous release would not ask a COMMIT to keep the lock.
+                put_u64(out, 1 | u64::from(self.is_confirmed) << 1);
             }
             Some(LockStatus::Committed) => put_u64(out, 1),
             Some(LockStatus::Overtaken) => put_u64(out, 2),
@@ -580,7 +569,6 @@ mod tests {
             },
             PageRequest::Write { pages },
             PageRequest::Notify(Notification::Keepalive),
-            PageRequest::Notify(Notification::Progress),
             PageRequest::Notify(Notification::Unlock),
             PageRequest::Notify(Notification::Release),
         ] {
@@ -612,7 +600,6 @@ mod tests {
                 outdated,
                 pages: vec![(5, &[5; PAGE_SIZE])],
                 status,
-                can_keep_lock: matches!(status, Some(LockStatus::Granted(_))),
                 is_confirmed: matches!(status, Some(LockStatus::Granted(_))),
                 applied: None,
             };

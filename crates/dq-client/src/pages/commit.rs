@@ -128,7 +128,7 @@ impl PageSession {
                 page_count,
                 total: u32::try_from(total).unwrap_or(u32::MAX),
                 pages: last.to_vec(),
-                next: next.filter(|_| session.can_keep_lock()),
+                next,
                 fences: fences.clone(),
             };
             let requests = parts.map(write).chain([commit]);
@@ -177,7 +177,7 @@ impl PageSession {
                 id,
                 base: *version,
                 position: kept_at.unwrap_or(grant.position),
-                can_keep_lock: kept_at.is_some(),
+                is_held: kept_at.is_some(),
                 is_confirmed: true,
             });
         } else {

@@ -31,8 +31,7 @@ impl PageSession {
         self.own_node = Some(node);
     }
 
-    /// Makes the lock wait for the leader's confirmation even with local reads. A leader before 0.7 still grants an
-    /// upgrade without it.
+    /// Makes the lock wait for the leader's confirmation even with local reads.
     pub fn confirm_locks(&mut self, on: bool) {
         self.confirms_locks = on;
     }

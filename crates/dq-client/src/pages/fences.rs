@@ -57,7 +57,7 @@ impl PageClient {
     pub(super) fn fences(&self) -> Result<(Vec<Fence>, Vec<Arc<Condition>>), PageError> {
         let conditions = lock(&self.conditions).clone();
         let configured = self.config().fence.as_deref().cloned().map(Ok);
-        // An older leader checks only the first, which should be that of the work in progress.
+        // A leader of the previous release checks only the first, which should be that of the work in progress.
         let added = conditions.iter().rev().map(|it| it.fence.clone());
         let fences = added.chain(configured).collect::<Result<_, _>>()?;
         Ok((fences, conditions))

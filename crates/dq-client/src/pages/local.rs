@@ -44,7 +44,7 @@ impl FromStr for Reads {
 #[derive(Debug, Default)]
 pub struct Watermark {
     index: AtomicU64,
-    /// How many versions were seen without their index, as from an older node.
+    /// How many versions were seen without their index, as after a commit whose response was lost.
     unknown: AtomicU64,
     /// How many of those `index` is known to include, because a linearizable read has followed them.
     covered: AtomicU64,

@@ -10,7 +10,8 @@ use dq_wire::pages::{CommitId, LockMode, LockStatus, PageRequest, SEEN_UNKNOWN, 
 
 use super::resume::Grant;
 use super::{
-    LOCK_WAIT_MAX, PageError, PageSession, Update, lock_wait_ms, lost_connection, new_commit_id,
+    LOCK_WAIT_MAX, PageError, PageSession, Update, incomplete_response, lock_wait_ms,
+    lost_connection, new_commit_id,
 };
 use crate::leader::deadline;
 
@@ -91,15 +92,14 @@ impl PageSession {
         self.holder.is_some()
     }
 
-    /// Returns whether the session has the lock from a leader that supports [`PageSession::commit_and_keep`].
+    /// Returns whether the session has the lock, which [`PageSession::commit_and_keep`] can then keep.
     pub fn can_keep_lock(&self) -> bool {
-        self.grant.is_some_and(|grant| grant.can_keep_lock)
+        self.grant.is_some_and(|grant| grant.is_held)
     }
 
     /// Returns a log index that includes the version on which the session holds the lock, or [`SEEN_UNKNOWN`].
     pub fn granted_index(&self) -> u64 {
-        // After a commit that could not keep the lock, the position is that of the earlier grant.
-        let grant = self.grant.filter(|grant| grant.can_keep_lock);
+        let grant = self.grant.filter(|grant| grant.is_held);
         grant.map_or(SEEN_UNKNOWN, |grant| grant.position.index)
     }
 
@@ -191,30 +191,24 @@ impl PageSession {
 
     fn receive_grant(&mut self, PendingLock { id, .. }: PendingLock) -> crate::Result<Update> {
         self.pending = None;
-        let (status, can_keep_lock, is_confirmed, update) =
-            self.on_connection(|client, conn| {
-                client.receive(conn, true, |it| {
-                    (
-                        it.status,
-                        it.can_keep_lock,
-                        it.is_confirmed,
-                        Update::new(it),
-                    )
-                })
-            })?;
-        // With linearizable reads, any leader confirms the grant, or has confirmed the pin before an upgrade.
-        let is_confirmed = is_confirmed || !self.is_local();
-        self.grant = match status {
-            Some(LockStatus::Granted(position)) => Some(Grant {
-                id,
-                base: update.version,
-                position,
-                can_keep_lock,
-                is_confirmed,
-            }),
-            _ => None,
+        let (status, is_confirmed, update) = self.on_connection(|client, conn| {
+            client.receive(conn, true, |it| {
+                (it.status, it.is_confirmed, Update::new(it))
+            })
+        })?;
+        let Some(LockStatus::Granted(position)) = status else {
+            self.disconnect();
+            return Err(incomplete_response());
         };
-        self.record_seen(self.grant.map_or(SEEN_UNKNOWN, |it| it.position.index));
+        self.grant = Some(Grant {
+            id,
+            base: update.version,
+            position,
+            is_held: true,
+            // With linearizable reads, the leader confirms the grant, or has confirmed the pin before an upgrade.
+            is_confirmed: is_confirmed || !self.is_local(),
+        });
+        self.record_seen(position.index);
         Ok(update)
     }
 }

@@ -6,7 +6,7 @@ use std::time::Instant;
 use dq_wire::codes::BUSY;
 use dq_wire::pages::{CommitId, LockMode, LockStatus, LogPosition, PageRequest, VersionId};
 
-use super::{PageError, PageSession, lock_wait_ms};
+use super::{PageError, PageSession, incomplete_response, lock_wait_ms};
 use crate::error::{Error, ErrorKind};
 
 /// The version that a transaction reads. After a reconnection, its pages come from a newer one that shares them.
@@ -57,8 +57,8 @@ pub(super) struct Grant {
     pub(super) id: CommitId,
     pub(super) base: VersionId,
     pub(super) position: LogPosition,
-    /// Whether the leader that has granted it lets a commit keep the lock.
-    pub(super) can_keep_lock: bool,
+    /// False after a commit that could not keep the lock. `position` is then that of the earlier grant.
+    pub(super) is_held: bool,
     /// Whether that leader has been confirmed since the request, so that `base` was really the latest version.
     pub(super) is_confirmed: bool,
 }
@@ -124,9 +124,7 @@ impl PageSession {
                 seen: None,
                 follower: None,
             };
-            match self.call(&request, until, |it| {
-                (it.version, it.status, it.can_keep_lock)
-            }) {
+            match self.call(&request, until, |it| (it.version, it.status)) {
                 Err(error) if error.sqlite_code() == Some(BUSY) => {
                     if Instant::now() >= until {
                         break Err(cannot_resume("another writer has taken the lock"));
@@ -138,26 +136,26 @@ impl PageSession {
         };
         let not_committed = |why| Ok(Resumed::NotCommitted(Err(cannot_resume(why))));
         let ended = match response {
-            Ok((_, Some(LockStatus::Granted(position)), can_keep_lock)) => {
+            Ok((_, Some(LockStatus::Granted(position)))) => {
                 self.grant = Some(Grant {
                     position,
-                    can_keep_lock,
+                    is_held: true,
                     is_confirmed: true,
                     ..grant
                 });
                 return Ok(Resumed::NotCommitted(Ok(())));
             }
-            Ok((version, Some(LockStatus::Committed), _)) => Ok(Resumed::Committed(version)),
-            Ok((_, Some(LockStatus::Overtaken), _)) => {
+            Ok((version, Some(LockStatus::Committed))) => Ok(Resumed::Committed(version)),
+            Ok((_, Some(LockStatus::Overtaken))) => {
                 not_committed("another writer has committed since")
             }
-            Ok((_, Some(LockStatus::Evicted), _)) => not_committed(
+            Ok((_, Some(LockStatus::Evicted))) => not_committed(
                 "was ended by an operator, or for being silent while others waited to write",
             ),
-            Ok((_, Some(LockStatus::Unknown), _)) => Err(cannot_resume(
+            Ok((_, Some(LockStatus::Unknown))) => Err(cannot_resume(
                 "the leader's records do not reach back to its start",
             )),
-            Ok((_, None, _)) => Err(cannot_resume("the leader runs a release before 0.2")),
+            Ok((_, None)) => Err(incomplete_response()),
             Err(error) => Err(error),
         };
         self.unlock();

@@ -283,7 +283,7 @@ impl PageClient {
                 self.cache.insert(&response);
                 response.version
             };
-            self.client.notify(Notification::Progress);
+            self.client.notify(Notification::Keepalive);
             let request = PageRequest::Read { first, count };
             let found = self.client.call_pages(&request, take).await?;
             if found != pinned || !self.cache.pages.contains_key(&first) {
@@ -629,11 +629,9 @@ impl PageClient {
             }
             return false;
         }
-        let signs = [Notification::Keepalive, Notification::Progress];
-        let sign = signs[client.below(2) as usize];
         let until = client.now() + (SILENCE_MS + 1000) * MS;
         while is_waiting() && client.now() < until {
-            client.notify(sign);
+            client.notify(Notification::Keepalive);
             client.sleep(SILENCE_MS / 8 * MS).await;
         }
         client.now() >= until

@@ -10,7 +10,7 @@ use rusqlite::backup::Backup;
 use rusqlite::types::Value;
 
 use crate::cluster::{assert_intact, code, reason, run, script};
-use crate::proxy::{Fault, OldLeader, behind_proxy};
+use crate::proxy::{Fault, Resuming, behind_proxy};
 
 const PRAGMAS: [&str; 10] = [
     "synchronous = OFF",
@@ -83,8 +83,8 @@ pub(crate) fn content(db: &Connection) -> Vec<Vec<Value>> {
 
 #[test]
 fn failed_commits_are_errors_and_leave_the_connection_usable() {
-    // With a current leader, all of these commits would succeed.
-    let (next_fault, cluster) = behind_proxy(OldLeader::Both);
+    // All of these commits would succeed if they could resume.
+    let (next_fault, cluster) = behind_proxy(Resuming::Fails);
     let outcomes = [
         (None, 0, true),
         (Some(Fault::Refusal), NOT_DONE, false),

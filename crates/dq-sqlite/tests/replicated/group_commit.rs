@@ -19,7 +19,7 @@ use rusqlite::Connection;
 use crate::cluster::{
     Cluster, GROUP_COMMIT, TIMEOUT, assert_intact, code, number, reason, run, script,
 };
-use crate::proxy::{Fault, NextFault, OldLeader, behind_proxy, forward, start_with};
+use crate::proxy::{Fault, NextFault, Resuming, behind_proxy, forward, start_with};
 
 /// What happens to the next commit.
 #[derive(Clone, Copy)]
@@ -83,10 +83,10 @@ impl Lab {
                         .filter(|_| traffic.commits.last().is_some_and(is_target));
                     traffic.is_resuming_refused = matches!(mishap, Some(Mishap::Unknown));
                 }
-                let old = if traffic.is_resuming_refused {
-                    OldLeader::Next
+                let resuming = if traffic.is_resuming_refused {
+                    Resuming::Fails
                 } else {
-                    OldLeader::Neither
+                    Resuming::Works
                 };
                 drop(traffic);
                 match mishap {
@@ -104,7 +104,7 @@ impl Lab {
                     }
                     None => {}
                 }
-                forward(link, frame, &fault, old)
+                forward(link, frame, &fault, resuming)
             })?;
             link.forward_bytes(|_| {})
         });
@@ -212,17 +212,12 @@ fn waiting_writers_share_one_commit_and_a_failed_one_takes_none_with_it() {
 }
 
 #[test]
-fn writers_commit_alone_without_the_option_with_an_old_leader_or_after_attach() {
-    for (old, parameters, setup) in [
-        (OldLeader::Neither, "", "SELECT 1"),
-        (OldLeader::Both, GROUP_COMMIT, "SELECT 1"),
-        (
-            OldLeader::Neither,
-            GROUP_COMMIT,
-            "ATTACH ':memory:' AS other",
-        ),
+fn writers_commit_alone_without_the_option_or_after_attach() {
+    for (parameters, setup) in [
+        ("", "SELECT 1"),
+        (GROUP_COMMIT, "ATTACH ':memory:' AS other"),
     ] {
-        let (_, cluster) = behind_proxy(old);
+        let (_, cluster) = behind_proxy(Resuming::Works);
         cluster
             .node(0)
             .pool("d")

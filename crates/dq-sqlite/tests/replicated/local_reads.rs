@@ -6,7 +6,6 @@ use dq_blackbox::testutil::wait_for;
 use dq_client::{Config, ErrorKind, MemStore, Role};
 
 use crate::cluster::{Cluster, TIMEOUT, number, run};
-use crate::proxy::{OldLeader, behind_proxy};
 
 /// Writes through each of two nodes in turn, and reads on another connection to the same node.
 fn take_turns(cluster: &Cluster) {
@@ -27,11 +26,6 @@ fn local_reads_see_their_nodes_writes_and_need_no_leader() {
     cluster.stop(0);
     let db = cluster.open_with(1, "db", "&dq_reads=local");
     assert_eq!(number(&db, "SELECT n FROM t"), 20);
-}
-
-#[test]
-fn local_reads_see_their_nodes_writes_with_an_older_leader() {
-    take_turns(&behind_proxy(OldLeader::Both).1);
 }
 
 #[test]

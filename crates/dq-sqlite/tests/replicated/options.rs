@@ -7,7 +7,7 @@ use dq_sqlite::{Options, Reads};
 use rusqlite::Connection;
 
 use crate::cluster::{Cluster, code, number, reason, run, script};
-use crate::proxy::{Fault, OldLeader, behind_proxy};
+use crate::proxy::{Fault, Resuming, behind_proxy};
 
 struct Log(Mutex<Vec<String>>);
 
@@ -115,7 +115,7 @@ fn invalid_option_is_refused_by_name() {
 
 #[test]
 fn failed_commit_of_returning_is_reported_and_logged() {
-    let (next_fault, cluster) = behind_proxy(OldLeader::Both);
+    let (next_fault, cluster) = behind_proxy(Resuming::Fails);
     let db = cluster.open(1, "returning");
     run(&db, "CREATE TABLE t (id INTEGER PRIMARY KEY)");
     let insert = "INSERT INTO t DEFAULT VALUES RETURNING id";

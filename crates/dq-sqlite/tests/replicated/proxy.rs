@@ -1,6 +1,6 @@
 //! A proxy in front of a node, which makes the next commit fail.
 
-use std::io;
+use std::io::{self, Write};
 use std::net::Shutdown;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use dq_blackbox::proxy::{Link, Proxy};
 use dq_blackbox::wire::Frame;
 use dq_server::BindAddr;
-use dq_wire::pages::{LockMode, Notification, PageRequest, message_type};
+use dq_wire::pages::{LockMode, LockStatus, Notification, PageRequest, PageResponse, message_type};
 
 use crate::cluster::Cluster;
 
@@ -24,24 +24,23 @@ pub(crate) enum Fault {
     HalfOpen,
 }
 
-/// Which leaders of a transaction never get its commit id, so that it cannot resume there.
+/// What happens to a transaction that tries to resume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum OldLeader {
-    Neither,
-    /// The one on which it tries to resume.
-    Next,
-    Both,
+pub(crate) enum Resuming {
+    Works,
+    /// The leader seems to have forgotten its outcome.
+    Fails,
 }
 
 /// The fault that the next commit takes.
 pub(crate) type NextFault = Arc<Mutex<Option<Fault>>>;
 
 /// Starts two nodes, with a proxy in front of the leader.
-pub(crate) fn behind_proxy(old: OldLeader) -> (NextFault, Cluster) {
+pub(crate) fn behind_proxy(resuming: Resuming) -> (NextFault, Cluster) {
     let next_fault = NextFault::default();
     let fault = Arc::clone(&next_fault);
     let proxy = Proxy::start(move |link| {
-        link.for_each_request(|request| forward(link, request, &fault, old))?;
+        link.for_each_request(|request| forward(link, request, &fault, resuming))?;
         link.forward_bytes(|_| {})
     });
     (next_fault, start_with(&proxy, 1, 2))
@@ -61,24 +60,16 @@ pub(crate) fn forward(
     link: &Link,
     frame: &Frame,
     fault: &NextFault,
-    old: OldLeader,
+    resuming: Resuming,
 ) -> io::Result<()> {
-    let mut message = frame.to_bytes();
     let request = PageRequest::from_message(&frame.header, &frame.body);
-    if let Some(Ok(PageRequest::Lock { mode, wait_ms, .. })) = request
-        && (old == OldLeader::Both
-            || old == OldLeader::Next && matches!(mode, LockMode::Resume(..)))
+    if let Some(Ok(PageRequest::Lock { mode, .. })) = request
+        && let (LockMode::Resume(base, _), Resuming::Fails) = (mode, resuming)
     {
-        let id = None;
-        message = Vec::new();
-        PageRequest::Lock {
-            mode,
-            wait_ms,
-            id,
-            seen: None,
-            follower: None,
-        }
-        .encode(&mut message);
+        let (mut response, mut bytes) = (PageResponse::of(base), Vec::new());
+        response.status = Some(LockStatus::Unknown);
+        response.encode(&mut bytes);
+        return (&link.client).write_all(&bytes);
     }
     let is_commit = frame.header.kind == message_type::COMMIT;
     let fault = fault.lock().unwrap().take_if(|_| is_commit);
@@ -97,5 +88,5 @@ pub(crate) fn forward(
         }
         None => {}
     }
-    link.send(&message)
+    link.send(&frame.to_bytes())
 }

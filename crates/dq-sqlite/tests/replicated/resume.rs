@@ -14,7 +14,7 @@ use rusqlite::Connection;
 
 use crate::cluster::{Cluster, GROUP_COMMIT, TIMEOUT, assert_intact, code, number, reason, run};
 use crate::failures::{SETUP, TRANSACTIONS, content};
-use crate::proxy::{Fault, OldLeader, behind_proxy, start_with};
+use crate::proxy::{Fault, Resuming, behind_proxy, start_with};
 
 /// Puts table `a` on page 2, and `b` on page 3.
 const TABLES: &str = "CREATE TABLE a (n); CREATE TABLE b (n); INSERT INTO a VALUES (0)";
@@ -45,7 +45,7 @@ fn interrupted_commit_takes_effect_once_with_group_commit() {
 }
 
 fn interrupt_commits(parameters: &str) {
-    let (next_fault, cluster) = behind_proxy(OldLeader::Neither);
+    let (next_fault, cluster) = behind_proxy(Resuming::Works);
     let commits = || cluster.node(0).metrics().unwrap().counters.transactions;
     for (name, transaction) in TRANSACTIONS {
         for fault in [
@@ -125,8 +125,8 @@ fn request_that_stays_stuck_after_a_cut_resumes_on_a_new_connection() {
 }
 
 #[test]
-fn outcome_stays_unknown_if_the_next_leader_is_old() {
-    let (next_fault, cluster) = behind_proxy(OldLeader::Next);
+fn outcome_stays_unknown_if_the_leader_has_forgotten_it() {
+    let (next_fault, cluster) = behind_proxy(Resuming::Fails);
     let db = cluster.open(1, "d");
     run(&db, TABLES);
     for fault in [Fault::LostResponse, Fault::LostRequest] {
@@ -136,7 +136,7 @@ fn outcome_stays_unknown_if_the_next_leader_is_old() {
             OUTCOME_UNKNOWN
         );
         assert_eq!(number(&db, "SELECT n FROM a"), 1);
-        // The lock that the old leader has granted is free again.
+        // The lock is free again.
         run(&cluster.open(0, "d"), "INSERT INTO b VALUES (1)");
     }
 }

@@ -13,7 +13,7 @@ use libsqlite3_sys as sqlite;
 use rusqlite::Connection;
 
 use crate::cluster::{code, number, run, script};
-use crate::proxy::{Fault, OldLeader, behind_proxy, start_with};
+use crate::proxy::{Fault, Resuming, behind_proxy, start_with};
 
 /// An application's trace callback.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -66,7 +66,7 @@ const TRACES: [Trace; 3] = [Trace::None, Trace::Legacy, Trace::AllEvents];
 
 #[test]
 fn failed_vacuum_leaves_the_trace_callback_alone() {
-    let (next_fault, cluster) = behind_proxy(OldLeader::Both);
+    let (next_fault, cluster) = behind_proxy(Resuming::Fails);
     run(&cluster.open(1, "d"), "CREATE TABLE t AS SELECT 1 AS n");
     for trace in TRACES {
         for (fault, expected) in [
@@ -125,7 +125,7 @@ fn rollback_succeeds_after_a_statement_that_restores_the_trace_mask() {
 
 #[test]
 fn rollback_succeeds_once_after_a_failed_commit() {
-    let (next_fault, cluster) = behind_proxy(OldLeader::Both);
+    let (next_fault, cluster) = behind_proxy(Resuming::Fails);
     let db = cluster.open(1, "d");
     run(&db, "CREATE TABLE t (n)");
     for (fault, expected) in [

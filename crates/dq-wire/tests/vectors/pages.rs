@@ -110,7 +110,6 @@ fn page_messages_match_the_spec() {
         let response = PageResponse {
             outdated,
             status,
-            can_keep_lock: status.is_some(),
             applied,
             ..PageResponse::of(version)
         };

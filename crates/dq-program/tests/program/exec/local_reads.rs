@@ -220,7 +220,7 @@ fn single_instance_catches_up_first() {
 
 #[test]
 #[ignore = "needs sqlite3 and FUSE"]
-fn default_mode_and_older_nodes_are_linearizable() {
+fn default_mode_is_linearizable() {
     in_both_modes(|mode| {
         let pair = Pair::start();
         pair.leave_standby_behind();
@@ -228,12 +228,6 @@ fn default_mode_and_older_nodes_are_linearizable() {
             Shell::start(mode, [&pair.standby, &pair.leader], &[]).read(),
             "2"
         );
-        pair.relay.is_old.store(true, SeqCst);
-        let mut shell = Shell::start(mode, [&pair.standby, &pair.leader], &[LOCAL]);
-        assert_eq!(shell.read(), "2");
-        pair.relay.lags.store(false, SeqCst);
-        let mut shell = Shell::start(mode, [&pair.standby, &pair.leader], &[LOCAL]);
-        assert_eq!(shell.after("UPDATE t SET n = n + 1;"), "3");
     });
 }
 

@@ -9,15 +9,13 @@ use std::time::Duration;
 use dq_blackbox::proxy::{Link, Proxy};
 use dq_blackbox::servers::Options;
 use dq_blackbox::wire::Frame;
-use dq_wire::pages::{PageRequest, message_type};
+use dq_wire::pages::message_type;
 use dq_wire::receipts::RESOLVE;
 
 #[derive(Default)]
 pub(crate) struct Relay {
     /// Raft's messages are held back. Clients still get through.
     pub(super) lags: AtomicBool,
-    /// A PIN loses the field that nodes before 0.2 ignore.
-    pub(super) is_old: AtomicBool,
     /// A COMMIT is held back.
     pub(super) delays_commit: AtomicBool,
     /// A COMMIT has arrived, and has not been passed on yet.
@@ -56,14 +54,6 @@ impl Relay {
         if self.is_slow.load(SeqCst) {
             thread::sleep(Duration::from_millis(500));
         }
-        let mut message = request.to_bytes();
-        let decoded = PageRequest::from_message(&request.header, &request.body);
-        if let Some(Ok(PageRequest::Pin { cached, .. })) = decoded
-            && self.is_old.load(SeqCst)
-        {
-            message.clear();
-            PageRequest::Pin { cached, seen: None }.encode(&mut message);
-        }
         if request.header.kind == RESOLVE && self.ignores_resolve.load(SeqCst) {
             self.has_ignored_resolve.store(true, SeqCst);
             return Ok(());
@@ -92,7 +82,7 @@ impl Relay {
             self.has_commit.store(true, SeqCst);
             hold_while(&self.delays_commit);
         }
-        link.send(&message)?;
+        link.send(&request.to_bytes())?;
         self.has_commit.fetch_and(!is_commit, SeqCst);
         Ok(())
     }

@@ -350,7 +350,7 @@ impl Replica {
 
     fn notified(&mut self, conn: &mut Conn, name: &Bytes, notification: Notification) {
         match notification {
-            Notification::Keepalive | Notification::Progress => {
+            Notification::Keepalive => {
                 if let Some(head) = self.leadership.head(name) {
                     head.lock.heard_from(self.now, conn.id);
                 }
@@ -671,7 +671,6 @@ impl Replica {
         };
         PageResponse {
             status: Some(LockStatus::Granted(position)),
-            can_keep_lock: true,
             ..PageResponse::of(version)
         }
     }

@@ -14,7 +14,7 @@ pub(super) struct Grant {
 }
 
 impl PageClient {
-    /// Returns an id for a LOCK, or sometimes none, like a client before 0.2.
+    /// Returns an id for a LOCK, or sometimes none, like a client that never resumes.
     pub(super) fn new_id(&self) -> Option<CommitId> {
         (self.client.below(8) > 0).then(|| CommitId::from_random(self.client.below(1 << 48)))
     }
