@@ -72,7 +72,7 @@ pub struct ActiveStatement {
     pub database: String,
     /// A human-readable state, such as "runs".
     pub state: String,
-    /// Time since the transaction or the single statement began. Up to dq 0.6, since the client's last request.
+    /// Time since the transaction or the single statement began.
     pub age: Duration,
     /// The first 1,000 bytes of the SQL, or `None` if the connection is idle in a transaction.
     pub sql: Option<String>,

@@ -204,7 +204,7 @@ pub struct RequestVoteResult {
     pub term: u64,
     /// True if the vote is granted.
     pub granted: bool,
-    /// Whether this responds to a pre-vote, or `None` from old nodes that do not say.
+    /// Whether this responds to a pre-vote, or `None` from old versions of C dqlite, which do not say.
     pub pre_vote: Option<bool>,
     /// True if `term` is the voter's own even in a rejection. dq nodes set this.
     pub own_term: bool,

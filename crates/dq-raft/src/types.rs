@@ -105,7 +105,7 @@ impl LogEntry {
         self.kind == EntryKind::Command && first.is_some_and(|chunk| begins_piece(chunk))
     }
 
-    /// Returns whether the entry carries page deltas, which C dqlite and dq up to 0.2.0 cannot apply.
+    /// Returns whether the entry carries page deltas, which C dqlite cannot apply.
     pub fn has_deltas(&self) -> bool {
         let first = self.payload.chunks().first();
         self.kind == EntryKind::Command && first.is_some_and(|chunk| begins_deltas(chunk))

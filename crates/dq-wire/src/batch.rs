@@ -22,8 +22,7 @@ pub use expectation::{Counted, Expectation, Expectations, put_expectations};
 /// Takes the place of EXEC_SQL's SQL string, so that a server that ignores the schema reports a syntax error.
 const MARKER: &[u8] = b"BATCH";
 
-/// The schema of an [`Options::checked`] batch. Earlier nodes reject it as [`UNSUPPORTED`], whereas the flag alone would
-/// make them close the connection.
+/// The schema of an [`Options::checked`] batch. The previous release sends it along with the flag.
 const SCHEMA_CHECKED: u8 = 114;
 
 /// The same for [`Options::foreign_keys_off`].

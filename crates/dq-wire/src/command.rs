@@ -19,8 +19,8 @@
 //!               u16 size   delta, per eight pages
 //! ```
 //!
-//! Old versions wrote OPEN, UNDO and CHECKPOINT, which are decoded so that their logs stay readable. Only very old
-//! leaders wrote a FRAMES command that is not a commit. It is rejected, as in C dqlite since 1.18.2; earlier releases
+//! Old versions of C dqlite wrote OPEN, UNDO and CHECKPOINT, which are decoded so that their logs stay readable. Only very old
+//! leaders wrote a FRAMES command that is not a commit. It is rejected, as in C dqlite since 1.18.2; older versions
 //! buffered such pages until the next commit of any database. PIECE and DELTAS are dq extensions, and every release of
 //! C dqlite stops at them.
 //!
@@ -266,7 +266,7 @@ pub fn encode_undo(tx_id: u64) -> Vec<u8> {
     out
 }
 
-/// Puts a commit id into the header of a command, in bytes that C dqlite and dq before 0.2 ignore.
+/// Puts a commit id into the header of a command, in bytes that C dqlite ignores.
 ///
 /// # Panics
 /// If `header` is shorter than a word.

@@ -20,7 +20,7 @@
 //! | 5 | InstallSnapshot | term, last index, last term, configuration index, configuration size, configuration, data size |
 //! | 6 | TimeoutNow | term, last index, last term |
 //!
-//! Old versions omit the last word of types 2, 3 and 4, and may omit the unused word of type 1. We always write the
+//! Old versions of C dqlite omit the last word of types 2, 3 and 4, and may omit the unused word of type 1. We always write the
 //! long forms. Extra bytes in a header are accepted, since later versions may add fields.
 //!
 //! A message with term 0 is rejected. No node sends one, and raft-rs would treat it as a local message: a TimeoutNow
@@ -228,7 +228,7 @@ pub struct RequestVoteResult {
     pub term: u64,
     /// True if the vote is granted.
     pub vote_granted: bool,
-    /// Whether this responds to a pre-vote. `None` in the short form that old versions send.
+    /// Whether this responds to a pre-vote. `None` in the short form that old versions of C dqlite send.
     pub pre_vote: Option<bool>,
     /// Whether `term` is guaranteed to be the sender's own. dq nodes set this.
     pub own_term: bool,
@@ -483,7 +483,7 @@ pub fn encode_connect(out: &mut Vec<u8>, id: u64, address: &[u8]) {
 }
 
 /// Extra fields that a dq node appends to CONNECT, so that the receiver can reject a connection that was meant for
-/// another node or cluster. C dqlite and earlier releases ignore them.
+/// another node or cluster. C dqlite ignores them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Greeting<'a> {
     /// The identity of the sender's cluster, if it knows one.

@@ -24,7 +24,7 @@ use super::Retention;
 use crate::Result;
 use crate::store::{Response, SMALL, Store};
 
-/// Starts the line of the claim. Earlier releases take it for a member that they do not know.
+/// Starts the line of the claim.
 const CLAIM: &str = "claim ";
 
 /// Start the lines of the retention.
@@ -122,7 +122,7 @@ impl Owner {
             } else if let Some(count) = line.strip_prefix(KEEP) {
                 owner.retention.keep = count.parse().ok();
             } else {
-                // The line `refused` of dq 0.4.0 matches no member, and the next update drops it.
+                // The line `refused`, in a file that dq 0.4.0 wrote, matches no member, and the next update drops it.
                 owner.members.push(line.to_owned());
             }
         }

@@ -199,7 +199,7 @@ pub(crate) fn snapshot(u: &mut Unstructured<'_>) -> Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Returns a WAL, as old releases append to a database in a snapshot.
+/// Returns a WAL, as C dqlite before 1.17 appends to a database in a snapshot.
 pub(crate) fn wal(u: &mut Unstructured<'_>) -> Result<Vec<u8>> {
     let mut wal = vec![0; 32];
     for _ in 0..u.int_in_range(0..=3)? {

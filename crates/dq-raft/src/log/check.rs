@@ -478,7 +478,7 @@ impl fmt::Display for Report {
         if let count @ 1.. = self.delta_entries() {
             writeln!(
                 f,
-                "page deltas: in {}, which C dqlite and dq up to 0.2.0 cannot read",
+                "page deltas: in {}, which C dqlite cannot read",
                 counted_entries(count)
             )?;
         }

@@ -2,7 +2,7 @@
 //!
 //! Raft takes two entries with the same index and term for equal, which only holds within one cluster. So a new cluster,
 //! and a recovered one, skips ahead to a random multiple of [`TERMS`]. Unlike the [cluster id](super::identity::ClusterId),
-//! a term reaches every node that has the log, including those that run C dqlite or an earlier release.
+//! a term reaches every node that has the log, including those that run C dqlite.
 
 use bytes::Bytes;
 use dq_wire::{BARRIER_PAYLOAD, EntryKind};
@@ -21,7 +21,7 @@ const SKIP_MAX: u64 = 9_999;
 pub struct Generation(u64);
 
 impl Generation {
-    /// The generation of all clusters that C dqlite, the C library or an earlier release has bootstrapped.
+    /// The generation of all clusters that C dqlite, the C library or dq before 0.1 has bootstrapped.
     pub const FIRST: Generation = Generation(0);
 
     /// Returns the generation that a term belongs to.

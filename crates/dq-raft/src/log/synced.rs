@@ -4,7 +4,7 @@
 //! leads, and a log that ends before it has lost entries that the node may have acknowledged. The mark is removed durably
 //! before the log is shortened.
 //!
-//! C dqlite and earlier releases ignore the file, and may shorten the log themselves. So the mark also describes the
+//! C dqlite and the previous release ignore the file, and may shorten the log themselves. So the mark also describes the
 //! other files, and no longer counts once they show that another program has run.
 
 use dq_wire::disk::checksum::checksum;

@@ -107,7 +107,7 @@ impl LocalNode {
 pub struct Found {
     pub members: Vec<Member>,
     pub cluster: Option<ClusterId>,
-    /// The generation of the leader's log. C dqlite and earlier releases do not report it.
+    /// The generation of the leader's log. C dqlite does not report it.
     pub generation: Option<Generation>,
     /// The leader reports that it has data. C dqlite does not say.
     pub has_data: bool,
@@ -125,7 +125,7 @@ impl Found {
 pub struct NodeView {
     /// The address at which it was probed.
     pub address: String,
-    /// Its own id. C dqlite and earlier releases do not report it.
+    /// Its own id. C dqlite does not report it.
     pub id: Option<u64>,
     /// The members that it knows.
     pub members: Vec<Member>,
@@ -137,7 +137,7 @@ pub struct NodeView {
     pub is_catching_up: bool,
     /// The index of its last entry, or 0 for C dqlite.
     pub last_index: u64,
-    /// The term of that entry. Earlier releases do not report it.
+    /// The term of that entry. C dqlite does not report it.
     pub last_term: Option<u64>,
 }
 
@@ -552,8 +552,8 @@ fn has_later_identity(local_node: &LocalNode, other: &NodeView) -> bool {
             may_be_ours
         }
         Some(ours) => theirs.succeeds(ours),
-        // A member of the recovered cluster may not know the identity yet, but it is in that cluster's generation. Earlier
-        // releases recovered within a generation, and then only the id can tell.
+        // A member of the recovered cluster may not know the identity yet, but it is in that cluster's generation. A log
+        // that an earlier release recovered is still in its old generation, and then only the id can tell.
         None => {
             let is_later = other.last_term.map(Generation::of) > Some(local_node.generation);
             let is_listed = other

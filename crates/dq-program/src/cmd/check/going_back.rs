@@ -8,7 +8,7 @@ use dq_wire::sqlite_header::PAGE_COUNT;
 
 const RESTART: &str = "start dq here, let it catch up, and stop it cleanly";
 
-const CHECKPOINT: &str = "the snapshot is a checkpoint, which dq 0.7.0 cannot read either; run dq here with \
+const CHECKPOINT: &str = "the snapshot is a checkpoint; run dq here with \
                           --checkpoint-above never (DQ_CHECKPOINT_ABOVE=never for the C library, \
                           NodeBuilder::checkpoint_above(None) for an embedded node) until it has deleted dq-pages";
 

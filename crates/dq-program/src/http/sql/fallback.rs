@@ -1,4 +1,4 @@
-//! Emulates a batch on a leader that does not support batches: C dqlite, or an earlier release of dq.
+//! Emulates a batch on a leader that runs C dqlite, which does not support batches.
 //!
 //! The statements are sent one by one on one connection. Such a leader cannot report what state they left there, so the
 //! connection is never reused. Nor can it classify a statement, so that is done by keywords.

@@ -13,7 +13,7 @@ const ASK: &str = "SELECT dq_declared_types(?), (SELECT 1 FROM sqlite_schema)";
 const SECONDS_MAX: i64 = 1_000_000_000_000;
 
 /// Returns the declared types of a statement's columns in lower case, with empty strings for expressions, or nothing if
-/// they are unknown. This is for results that come without types: those of earlier releases, and of watches.
+/// they are unknown. This is for results that come without types: those of C dqlite, and of watches.
 pub(super) fn of_session(session: &mut Session, sql: &str) -> Vec<String> {
     parse(session.query_one(ASK, (sql.trim(),))).unwrap_or_default()
 }

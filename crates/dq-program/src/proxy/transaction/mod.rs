@@ -189,7 +189,7 @@ impl State {
         );
         match refusal {
             None => self.stage = Stage::None,
-            // C dqlite and dq 0.8 keep the transaction of a read that has timed out, and later writes would join it.
+            // C dqlite keeps the transaction of a read that has timed out, and later writes would join it.
             Some(ERROR) if failure.is_some_and(|code| self.driver.assumes_rollback(code)) => {
                 self.abort(Stage::Reported);
             }

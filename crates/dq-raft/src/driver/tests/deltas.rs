@@ -1,4 +1,4 @@
-//! Entries with page deltas, which C dqlite and earlier releases cannot apply.
+//! Entries with page deltas, which C dqlite cannot apply.
 
 use dq_wire::EntryKind;
 use dq_wire::command::encode_deltas;
@@ -7,8 +7,8 @@ use super::bench::*;
 use crate::message::*;
 use crate::testutil::*;
 
-/// Returns the acknowledgement of dq 0.2.0.
-fn earlier() -> Option<HeartbeatAck> {
+/// Returns the acknowledgement of a dq node that does not advertise deltas.
+fn without_deltas() -> Option<HeartbeatAck> {
     let mut echo = dq()?;
     echo.features.deltas = false;
     Some(echo)
@@ -30,7 +30,7 @@ fn deltas_wait_for_every_member() {
     bench.elect();
     commit(&mut bench, 2);
     assert_eq!(bench.driver.not_known_to_read_deltas(), Some((2, false)));
-    for echo in [None, dq(), earlier()] {
+    for echo in [None, dq(), without_deltas()] {
         bench.receive(2, result(2, 0, 2, echo));
         let expected = (echo != dq()).then_some((2, true));
         assert_eq!(bench.driver.not_known_to_read_deltas(), expected);
@@ -54,14 +54,14 @@ fn deltas_go_on_without_a_member_that_an_earlier_leader_wrote_them_for() {
         commit(&mut bench, last);
         let expected = has_joined_since.then_some((2, false));
         assert_eq!(bench.driver.not_known_to_read_deltas(), expected);
-        bench.receive(2, result(2, 0, last, earlier()));
+        bench.receive(2, result(2, 0, last, without_deltas()));
         assert_eq!(bench.driver.not_known_to_read_deltas(), Some((2, true)));
     }
 }
 
 #[test]
 fn replaced_member_gets_the_existing_snapshot_instead_of_deltas() {
-    for echo in [None, earlier(), dq()] {
+    for echo in [None, without_deltas(), dq()] {
         let mut bench = Bench::leader_of_three(&[]);
         bench.receive(2, result(2, 0, 2, dq()));
         bench.driver.unreachable(2);

@@ -315,7 +315,7 @@ pub fn read_pages(stream: &mut impl Read, count: u64) -> io::Result<Version> {
     failure.map_or(Ok(version), Err)
 }
 
-/// Applies a WAL, where old releases keep pages that have not been checkpointed.
+/// Applies a WAL, where C dqlite before 1.17 keeps pages that have not been checkpointed.
 ///
 /// # Errors
 /// `InvalidData` with the reason.

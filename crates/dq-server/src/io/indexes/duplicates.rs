@@ -2,7 +2,7 @@
 //!
 //! It becomes an ordinary index, so that queries and `DELETE` work. Meanwhile, triggers fail each insert and update after
 //! which the table has duplicates. The index of a constraint cannot be replaced, so it stays as it is until they are gone.
-//! The triggers use only SQL that old releases can parse, since C dqlite may lead again.
+//! The triggers use only SQL that old versions of SQLite can parse, since C dqlite may lead again.
 
 use dq_vfs::DUPLICATES_TRIGGER;
 use dq_wire::sql::{Token, Tokens};

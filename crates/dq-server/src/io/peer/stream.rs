@@ -339,7 +339,7 @@ impl Peers {
 /// Opens the stream to a peer, unless it belongs to another cluster or does not respond to IDENTITY.
 ///
 /// The peer checks our greeting itself. Asking for its identity first lets this node find out when it is the one in the
-/// wrong cluster, and protects peers on earlier releases, which ignore the greeting.
+/// wrong cluster, and protects peers that ignore the greeting, as C dqlite does.
 fn open(
     connector: &Connector,
     peer: u64,

@@ -252,7 +252,7 @@ impl DatabaseRegistry {
 pub const FINGERPRINT_TAG: u64 = 1 << 56;
 
 /// The `tx_id` of an entry whose base version has no tables, and so no fingerprint. It tells such an entry from C
-/// dqlite's. Releases up to 0.3.0 write 0 instead, and ignore this value.
+/// dqlite's. Entries that dq wrote up to 0.3.0 have 0 instead.
 pub(crate) const EMPTY_BASE: u64 = 1 << 57;
 
 /// A replicated database.

@@ -94,7 +94,7 @@ impl std::error::Error for BootstrapError {}
 /// What a peer said about its cluster's identity when it opened a stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PeerIdentity {
-    /// It sent no greeting, as C dqlite and earlier releases do.
+    /// It sent no greeting, like C dqlite.
     Unstated,
     /// It has no identity.
     Missing,
@@ -266,8 +266,7 @@ impl Replica {
         Ok(())
     }
 
-    /// Returns whether node `id` at `address` may send Raft messages on the stream it opened. C dqlite and earlier
-    /// releases send no greeting.
+    /// Returns whether node `id` at `address` may send Raft messages on the stream it opened. C dqlite sends no greeting.
     pub(crate) fn admits(
         &mut self,
         id: u64,

@@ -334,7 +334,7 @@ impl<D: Disk> Begun<'_, D> {
         let received =
             snapshot::read_snapshot_with(stream, |it, count| self.pages.receive(it, count));
         let received = received.inspect_err(|error| self.checkpoints.record_failure(error))?;
-        // The WAL of an old release has left some pages in memory.
+        // The WAL in a snapshot of C dqlite has left some pages in memory.
         self.complete(meta, &received, &|| false)
     }
 
@@ -360,8 +360,8 @@ impl<D: Disk> Begun<'_, D> {
                 let stored = checkpoint.databases.clone();
                 if lock(&self.checkpoints.state).held.is_empty() {
                     log::warn!(
-                        "wrote a first checkpoint: the data is now in {PAGE_FILE}, which C dqlite and dq 0.7.0 cannot read. To go back \
-                         to them, set --checkpoint-above never (DQ_CHECKPOINT_ABOVE=never in the C library, \
+                        "wrote a first checkpoint: the data is now in {PAGE_FILE}, which C dqlite cannot read. To go back \
+                         to it, set --checkpoint-above never (DQ_CHECKPOINT_ABOVE=never in the C library, \
                          NodeBuilder::checkpoint_above(None) in Rust)"
                     );
                 }
