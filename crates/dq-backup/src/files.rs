@@ -6,6 +6,7 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::{fmt, io};
 
+pub use dq_os::file::parent;
 use dq_wire::sqlite_header::MAGIC;
 use nix::errno::Errno;
 use nix::unistd::{AccessFlags, access, getegid, geteuid};
@@ -135,13 +136,6 @@ pub fn denial(path: &Path) -> Option<String> {
         found.gid(),
         found.mode() & 0o7777
     ))
-}
-
-/// Returns the directory that contains a path.
-pub fn parent(path: &Path) -> &Path {
-    let parent = path.parent();
-    let named = parent.filter(|parent| !parent.as_os_str().is_empty());
-    named.unwrap_or(Path::new("."))
 }
 
 /// Gives a path its final name, durably.

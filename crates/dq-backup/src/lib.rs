@@ -22,8 +22,8 @@
 
 #![forbid(unsafe_code)]
 
-#[macro_use]
-mod common;
+#[macro_use(bail)]
+extern crate dq_os;
 
 mod continuous;
 mod download;
@@ -46,6 +46,7 @@ mod strangers;
 mod temporary;
 mod write;
 
-use crate::common::{Result, lock};
 pub use crate::handle::{Backup, BackupBuilder, Error};
 use crate::selection::{is_selected, is_user_data};
+
+type Result<T, E = Box<dyn std::error::Error>> = std::result::Result<T, E>;

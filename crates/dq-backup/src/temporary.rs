@@ -1,12 +1,14 @@
 //! Temporary directories. They are listed, so that a command can delete them when a signal ends it.
 
 use std::collections::BTreeSet;
+use std::fs;
 use std::path::PathBuf;
 use std::sync::Mutex;
-use std::{fs, process};
 
+use dq_os::lock;
+
+use crate::Result;
 use crate::files::StagingDir;
-use crate::{Result, lock};
 
 static DIRECTORIES: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
 
@@ -14,9 +16,7 @@ static DIRECTORIES: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
 pub fn directory(purpose: &str) -> Result<StagingDir> {
     let mut directories = lock(&DIRECTORIES);
     directories.retain(|directory| directory.exists());
-    // In a container, a restarted process has the same pid as the one that crashed.
-    let now = jiff::Timestamp::now().as_nanosecond();
-    let name = format!("dq-{purpose}-{}-{now}", process::id());
+    let name = format!("dq-{purpose}-{:016x}", dq_os::random());
     let directory = StagingDir::create(&std::env::temp_dir().join(name))
         .map_err(|error| format!("{error}, or set TMPDIR to another directory"))?;
     directories.insert(directory.path().to_owned());

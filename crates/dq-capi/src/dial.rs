@@ -81,7 +81,7 @@ impl Dialer {
 
     fn lock(&self) -> MutexGuard<'_, Calls> {
         // Both fields are valid at every step, so a poisoned lock is harmless.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        dq_os::lock(&self.state)
     }
 }
 

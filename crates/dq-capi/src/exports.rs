@@ -7,6 +7,8 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;
 use std::ptr;
 
+use dq_os::fork::Owner;
+
 use crate::code::{ERROR, MISUSE, OK, Result, error, misuse};
 use crate::dial::{ConnectFn, Dialer};
 use crate::errmsg::MessageBuffer;
@@ -14,7 +16,7 @@ use crate::lock::CheckedMutex;
 use crate::members::{self, NodeInfo};
 use crate::node::{NodeObject, wall_nanos};
 use crate::node_id;
-use crate::owner::Owner;
+use crate::owner;
 
 /// The object behind `struct dqlite_node`.
 #[derive(Debug)]
@@ -105,7 +107,7 @@ pub unsafe extern "C" fn dqlite_node_create(
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_node_destroy(node: *mut DqliteNode) {
     // SAFETY: NULL or a node.
-    if unsafe { node.as_ref() }.is_none_or(|node| !node.owner.is_this_process()) {
+    if unsafe { node.as_ref() }.is_none_or(|node| node.owner.forked_from().is_some()) {
         return;
     }
     // SAFETY: it came from dqlite_node_create and is not used again.
@@ -222,7 +224,8 @@ functions! {
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_node_get_bind_address(node: *mut DqliteNode) -> *const c_char {
     // SAFETY: NULL or a node.
-    let Some(node) = (unsafe { node.as_ref() }).filter(|node| node.owner.is_this_process()) else {
+    let Some(node) = (unsafe { node.as_ref() }).filter(|node| node.owner.forked_from().is_none())
+    else {
         return ptr::null();
     };
     let bound = node.object.with(|object| {
@@ -298,9 +301,11 @@ pub(crate) unsafe fn call(
     catch_errors(node, || {
         // Each method leaves the object in either its old or its new state, so it stays usable after a panic.
         let done = node.object.with(|object| {
-            node.owner.bind(true);
+            node.owner.claim();
             let done = method(object);
-            node.owner.bind(object.has_started());
+            if !object.has_started() {
+                node.owner.release();
+            }
             done
         });
         done.unwrap_or_else(|| {
@@ -313,7 +318,7 @@ pub(crate) unsafe fn call(
 
 /// Runs `run`, converting an error or a panic into a code and the node's error message.
 fn catch_errors(node: &DqliteNode, run: impl FnOnce() -> Result<()>) -> c_int {
-    let run = || node.owner.check().and_then(|()| run());
+    let run = || owner::check(&node.owner).and_then(|()| run());
     match catch_unwind(AssertUnwindSafe(run)) {
         Ok(Ok(())) => OK,
         Ok(Err(failure)) => {

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::Shutdown;
 use std::os::unix::net::UnixListener;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
@@ -99,7 +99,7 @@ pub(crate) fn release(address: &BindAddr) {
 
 fn lingering() -> MutexGuard<'static, BTreeMap<Vec<u8>, Lingering>> {
     // Each change is a single step, so a poisoned lock is harmless.
-    LINGERING.lock().unwrap_or_else(PoisonError::into_inner)
+    dq_os::lock(&LINGERING)
 }
 
 #[cfg(test)]

@@ -31,7 +31,7 @@ impl<T> CheckedMutex<T> {
             return None;
         }
         // The value stays usable after a panic; see the callers.
-        let mut value = self.value.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut value = dq_os::lock(&self.value);
         self.holder.store(me, Ordering::Relaxed);
         let _held = HolderGuard(&self.holder);
         Some(f(&mut value))

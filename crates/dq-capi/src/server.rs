@@ -14,7 +14,7 @@
 //! - The member list is also refreshed after the same object is started a second time.
 
 use std::ffi::c_void;
-use std::fs::{self, File};
+use std::fs::{self};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -24,6 +24,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use dq_client::{FileStore, Member, NodeStore};
+use dq_os::file::Replacement;
 use dq_server::internals::threads::named_thread;
 use dq_server::{BOOTSTRAP_ID, Dial};
 use dq_wire::{Request, Role};
@@ -328,7 +329,7 @@ fn refresh(
     let known = store.get().map_err(client::Error::Store)?;
     let contacts: Vec<String> = known.into_iter().map(|member| member.address).collect();
     let members = fetch(dialer, info, &contacts, add)?;
-    let may_write = may_write.lock().unwrap_or_else(PoisonError::into_inner);
+    let may_write = dq_os::lock(&may_write);
     if *may_write {
         store.set(&members).map_err(client::Error::Store)?;
     }
@@ -363,12 +364,8 @@ fn parse_info(text: &str) -> Option<Info> {
 
 /// Writes the file atomically: after a crash it is complete or missing.
 fn write_info(dir: &Path, info: &Info) -> io::Result<()> {
-    let temporary = dir.join(format!("{INFO}-tmp"));
-    let mut file = File::create(&temporary)?;
-    write!(file, "v1\n{}\n{}\n", info.address, info.id)?;
-    file.sync_all()?;
-    fs::rename(&temporary, dir.join(INFO))?;
-    File::open(dir)?.sync_all()
+    let text = format!("v1\n{}\n{}\n", info.address, info.id);
+    Replacement::write(&dir.join(INFO), text.as_bytes(), 0o666)?.commit()
 }
 
 #[cfg(test)]

@@ -7,11 +7,13 @@ use std::ptr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use dq_os::fork::Owner;
+
 use crate::code::{ERROR, MISUSE, OK, Result, misuse};
 use crate::dial::ConnectFn;
 use crate::exports::{functions, path, text};
 use crate::lock::CheckedMutex;
-use crate::owner::Owner;
+use crate::owner;
 use crate::server::ServerObject;
 
 /// The object behind `struct dqlite_server`.
@@ -54,7 +56,7 @@ pub unsafe extern "C" fn dqlite_server_create(
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_server_destroy(server: *mut DqliteServer) {
     // SAFETY: NULL or a server.
-    if unsafe { server.as_ref() }.is_none_or(|server| !server.owner.is_this_process()) {
+    if unsafe { server.as_ref() }.is_none_or(|server| server.owner.forked_from().is_some()) {
         return;
     }
     // SAFETY: it came from dqlite_server_create and is not used again.
@@ -162,11 +164,13 @@ unsafe fn call(
         return MISUSE;
     };
     catch_errors(|| {
-        server.owner.check()?;
+        owner::check(&server.owner)?;
         let done = server.object.with(|object| {
-            server.owner.bind(true);
+            server.owner.claim();
             let done = method(object);
-            server.owner.bind(object.has_started());
+            if !object.has_started() {
+                server.owner.release();
+            }
             done
         });
         done.unwrap_or_else(|| {

@@ -22,6 +22,7 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
+use dq_os::signals::Uninterrupted;
 use dq_tls::{Session, TlsConfig};
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
@@ -31,7 +32,6 @@ use socket2::{Domain, SockAddr, Socket, TcpKeepalive};
 use crate::descriptor::{Descriptor, new_socket};
 use crate::leader::deadline;
 use crate::names::{Names, OldAddresses, is_name, pinned};
-use crate::signals::Uninterrupted;
 
 /// How long a connection attempt runs alone before the name's next address is tried beside it.
 const ATTEMPT_DELAY: Duration = Duration::from_millis(20);
@@ -263,7 +263,7 @@ impl Write for Corked<'_> {
         let flags = nix::libc::MSG_MORE;
         #[cfg(not(target_os = "linux"))]
         let flags = 0;
-        crate::signals::send(self.0, buf, flags)
+        dq_os::signals::send(self.0, buf, flags)
     }
 
     fn flush(&mut self) -> io::Result<()> {

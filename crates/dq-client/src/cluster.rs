@@ -4,13 +4,13 @@ use std::io::Read;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use dq_os::lock;
 use dq_wire::{NodeReport, Request, Response, Role, ValueRef};
 
 use crate::config::Config;
 use crate::conn::Conn;
 use crate::error::{Error, ErrorKind, Result};
 use crate::leader::{self, Connector, Leader};
-use crate::lock;
 use crate::reports::{ActiveStatement, Database, DatabaseFile, Metadata, NodeStatus};
 use crate::roster::{Greeting, Roster};
 use crate::store::{Member, NodeStore};

@@ -101,7 +101,7 @@ struct InterruptState {
 
 impl Interrupt {
     fn lock(&self) -> MutexGuard<'_, InterruptState> {
-        crate::lock(&self.0)
+        dq_os::lock(&self.0)
     }
 
     /// Returns the current generation.

@@ -8,17 +8,19 @@
 use std::sync::{Arc, Condvar, Mutex, Weak};
 use std::time::Duration;
 
+use dq_os::fork::Owner;
+use dq_os::{lock, push_live};
+
 use crate::error::{Error, ErrorKind, Result};
 use crate::stream::Stream;
-use crate::{lock, push_weak};
 
 /// Counts the calls in progress, and refuses new ones once it is closed.
 #[derive(Debug, Default)]
 pub struct Gate {
     state: Mutex<State>,
     drained: Condvar,
-    /// The process that runs the node, and a cheap way to get the id of the calling one.
-    process: Option<(u32, fn() -> u32)>,
+    /// The process that runs the node.
+    owner: Owner,
 }
 
 #[derive(Debug, Default)]
@@ -31,10 +33,10 @@ struct State {
 }
 
 impl Gate {
-    /// Returns an open gate for this process. `current` returns the id of the process that calls it.
-    pub fn of_process(current: fn() -> u32) -> Gate {
+    /// Returns an open gate for this process.
+    pub fn of_this_process() -> Gate {
         Gate {
-            process: Some((current(), current)),
+            owner: Owner::this_process(),
             ..Gate::default()
         }
     }
@@ -44,14 +46,14 @@ impl Gate {
     /// # Errors
     /// [`ErrorKind::Closed`] in a forked child.
     pub fn check_process(&self) -> Result<()> {
-        match self.process {
-            Some((owner, current)) if owner != current() => {
+        match self.owner.forked_from() {
+            Some(owner) => {
                 let message = format!(
                     "the node runs in process {owner}, and cannot be used after fork(): start it in the child instead"
                 );
                 Err(Error::new(ErrorKind::Closed, message))
             }
-            _ => Ok(()),
+            None => Ok(()),
         }
     }
 
@@ -87,7 +89,9 @@ impl Gate {
         if state.is_severed {
             return Err(Error::new(ErrorKind::Closed, "the node has been killed"));
         }
-        push_weak(&mut state.streams, stream);
+        push_live(&mut state.streams, Arc::downgrade(stream), |it| {
+            it.strong_count() > 0
+        });
         Ok(())
     }
 

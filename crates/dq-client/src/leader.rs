@@ -32,16 +32,17 @@ use std::sync::mpsc::{self, Receiver, TryRecvError};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use dq_os::lock;
 use dq_wire::header::CLIENT_EXACT_REFUSALS;
 use dq_wire::{Request, Response};
 
 use self::watchdog::Watchdog;
+use crate::Obstacle;
 use crate::config::Config;
 use crate::conn::Conn;
 use crate::error::{Error, ErrorKind, Result};
 use crate::roster::{Contact, FOREIGN, Greeting, Roster};
 use crate::store::NodeStore;
-use crate::{Obstacle, lock};
 
 /// How long a leader may take to respond, on top of the network's delay, before the other members are asked.
 const SUSPECT_AFTER: Duration = Duration::from_millis(100);
@@ -558,7 +559,7 @@ fn backoff(config: &Config, outage: Duration) -> Duration {
 }
 
 fn spawn(probe: impl FnOnce() + Send + 'static) -> io::Result<()> {
-    crate::signals::spawn("dq-client-probe", probe)
+    dq_os::signals::spawn("dq-client-probe", probe)
 }
 
 /// Sends CLIENT, which any server answers immediately and accepts repeatedly.

@@ -157,8 +157,6 @@ mod error;
 pub mod gate;
 mod leader;
 mod lxd;
-#[doc(hidden)]
-pub mod memory;
 mod migrate;
 mod names;
 mod obstacle;
@@ -176,18 +174,12 @@ mod roster;
 mod row;
 mod rows;
 mod session;
-#[doc(hidden)]
-pub mod signals;
-#[doc(hidden)]
-pub mod spill;
 mod sql;
 mod statement;
 mod store;
 mod stream;
 mod transaction;
 mod value;
-
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 #[doc(hidden)]
 pub use address::{Dialled, connect_tcp};
@@ -245,21 +237,6 @@ pub use value::FromValueError;
 #[cfg(feature = "serde_json")]
 pub use value::json::Json;
 pub use value::{ConversionError, FromValue, Parameter, ToValue, Value, ValueRef};
-
-/// Locks a mutex, ignoring poisoning. Every update in this crate is a single step, so a panic leaves the data
-/// consistent.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-/// Adds a weak reference to a list. Dead ones are removed before the list grows, in amortised constant time.
-fn push_weak<T>(list: &mut Vec<Weak<T>>, new: &Arc<T>) {
-    if list.len() == list.capacity() {
-        list.retain(|it| it.strong_count() > 0);
-        list.reserve(list.len());
-    }
-    list.push(Arc::downgrade(new));
-}
 
 /// Compiles the README's example as a doctest.
 #[cfg(doctest)]

@@ -19,11 +19,11 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
-use std::process;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
-use crate::lock;
+use dq_os::fork::Owner;
+use dq_os::lock;
 
 /// Port for addresses without one.
 const DEFAULT_PORT: u16 = 8080;
@@ -97,7 +97,7 @@ struct Table {
     queue: VecDeque<String>,
     threads: usize,
     /// The process that has those threads. A forked child does not.
-    process: u32,
+    process: Owner,
 }
 
 struct Entry {
@@ -281,9 +281,10 @@ impl Names {
     }
 
     fn table(&self) -> MutexGuard<'_, Table> {
-        let (mut table, process) = (lock(&self.shared.table), process::id());
-        if table.process != process {
-            (table.process, table.threads) = (process, 0);
+        let mut table = lock(&self.shared.table);
+        if table.process.forked_from().is_some() {
+            table.process.release();
+            table.threads = 0;
             table.queue.clear();
             table.entries.values_mut().for_each(|it| it.pending = None);
         }
@@ -300,10 +301,11 @@ impl Names {
             return before;
         }
         entry.pending = Some(Instant::now());
+        table.process.claim();
         if table.threads < THREADS_MAX {
             let (shared, first) = (Arc::downgrade(&self.shared), name.to_owned());
             let look_up = Arc::clone(&self.shared.look_up);
-            match crate::signals::spawn("dq-lookup", move || work(&shared, &*look_up, first)) {
+            match dq_os::signals::spawn("dq-lookup", move || work(&shared, &*look_up, first)) {
                 Ok(()) => table.threads += 1,
                 Err(error) => {
                     let error = io::Error::other(format!("cannot start a thread: {error}"));

@@ -506,12 +506,8 @@ impl fmt::Debug for PageSession {
     }
 }
 
-/// The bits come from the system each time, because a forked process would repeat those of a generator.
-fn new_commit_id() -> crate::Result<CommitId> {
-    let random = ring::rand::generate(&ring::rand::SystemRandom::new());
-    let random = random
-        .map_err(|_| Error::new(ErrorKind::Closed, "the system provides no random numbers"))?;
-    Ok(CommitId::from_random(u64::from_le_bytes(random.expose())))
+fn new_commit_id() -> CommitId {
+    CommitId::from_random(dq_os::random())
 }
 
 fn lock_wait_ms(left: Duration) -> u32 {

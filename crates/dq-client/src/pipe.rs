@@ -63,7 +63,7 @@ type Locked<'a> = MutexGuard<'a, State>;
 
 impl Pipe {
     fn lock(&self) -> Locked<'_> {
-        crate::lock(&self.state)
+        dq_os::lock(&self.state)
     }
 
     /// Blocks until the state is ready or the connection is closed.

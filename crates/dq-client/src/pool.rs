@@ -432,13 +432,13 @@ impl Pool {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        crate::lock(&self.inner.state)
+        dq_os::lock(&self.inner.state)
     }
 
     /// Returns a connection if one is available without blocking.
     #[cfg(feature = "tokio")]
     pub(crate) fn get_now(&self) -> Option<Connection> {
-        if self.is_refresh_due(*crate::lock(&self.inner.group.refreshed)) {
+        if self.is_refresh_due(*dq_os::lock(&self.inner.group.refreshed)) {
             return None;
         }
         let idle = self
@@ -564,7 +564,7 @@ impl Pool {
     /// Asks for the members once per refresh interval, and saves them then or after a search has found new ones.
     fn refresh(&self, connection: &mut Connection) {
         let is_due = {
-            let mut refreshed = crate::lock(&self.inner.group.refreshed);
+            let mut refreshed = dq_os::lock(&self.inner.group.refreshed);
             let is_due = self.is_refresh_due(*refreshed);
             if is_due {
                 *refreshed = Some(Instant::now());

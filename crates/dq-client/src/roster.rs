@@ -16,19 +16,20 @@ use std::sync::{Arc, Mutex, MutexGuard, mpsc};
 use std::time::{Duration, Instant};
 use std::{fmt, io};
 
+use dq_os::lock;
+use dq_os::signals::spawn;
 use dq_wire::header::{identity_succeeds, is_identity};
 use dq_wire::{Request, Response, Role};
 
 use self::absence::Absence;
+use crate::Obstacle;
 use crate::cluster::protocol_error;
 use crate::config::Config;
 use crate::conn::Conn;
 use crate::error::{Error, ErrorKind, Result};
 use crate::leader::deadline;
 use crate::names::OldAddresses;
-use crate::signals::spawn;
 use crate::store::{MemStore, Member, NodeStore};
-use crate::{Obstacle, lock};
 
 /// The high and low 64 bits of a cluster's identity.
 pub type Identity = [u64; 2];

@@ -4,16 +4,16 @@
 //! file formats stay readable by those libraries. Updates are atomic: write a temporary file, fsync it, and rename it.
 
 use std::fmt;
-use std::fs::{self, File, OpenOptions};
-use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::fs;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
+use dq_os::file::Replacement;
+use dq_os::lock;
 use dq_wire::Role;
 
 use crate::error::{Error, ErrorKind, Result};
-use crate::lock;
 
 /// A member of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -321,32 +321,10 @@ fn read(
     parse(&text).map_err(|what| Error::new(ErrorKind::Io, format!("{}: {what}", path.display())))
 }
 
-/// Replaces a file atomically, so that after a crash it has either the old or the new contents. Safe to call from
-/// several pools and processes concurrently.
+/// Replaces a file atomically. Several pools and processes may do so at once.
 fn replace(path: &Path, text: &str) -> Result<()> {
-    static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
-    let _alone = lock(&ONE_AT_A_TIME);
-    let context = |error| Error::io(&path.display().to_string(), error);
-    let mut temporary = path.as_os_str().to_owned();
-    temporary.push(format!("-tmp-{}", std::process::id()));
-    let temporary = PathBuf::from(temporary);
-    let mut file = OpenOptions::new()
-        .write(true)
-        .create(true)
-        .truncate(true)
-        .mode(0o600)
-        .open(&temporary)
-        .map_err(context)?;
-    file.write_all(text.as_bytes()).map_err(context)?;
-    file.sync_all().map_err(context)?;
-    fs::rename(&temporary, path).map_err(context)?;
-    let dir = path
-        .parent()
-        .filter(|dir| !dir.as_os_str().is_empty())
-        .unwrap_or(Path::new("."));
-    File::open(dir)
-        .and_then(|dir| dir.sync_all())
-        .map_err(context)
+    (Replacement::write(path, text.as_bytes(), 0o600).and_then(Replacement::commit))
+        .map_err(|error| Error::io(&path.display().to_string(), error))
 }
 
 #[cfg(test)]

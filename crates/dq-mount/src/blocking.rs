@@ -6,12 +6,14 @@
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, mpsc};
-use std::{fs, thread};
+use std::thread;
 
+use dq_os::lock;
+use dq_os::task::Status;
 use fuser::{Errno, Request, RequestId};
 
 use crate::reply::Reply;
-use crate::{Result, THREADS, lock};
+use crate::{Result, THREADS};
 
 /// What a request may wait for.
 #[derive(Clone, Copy)]
@@ -106,14 +108,10 @@ fn spawn_or_run<F: FnOnce() + Send + 'static>(work: F) {
 
 /// When a signal or an exit ends a process, the kernel makes SIGKILL pending for each of its threads.
 fn is_killed(thread: u32) -> bool {
-    // The thread's name need not be UTF-8.
-    let status = fs::read(format!("/proc/{thread}/status")).unwrap_or_default();
-    String::from_utf8_lossy(&status)
-        .lines()
-        .filter_map(|line| {
-            line.strip_prefix("SigPnd:")
-                .or(line.strip_prefix("ShdPnd:"))
-        })
-        .flat_map(|mask| u64::from_str_radix(mask.trim(), 16))
+    let status = Status::of(thread).unwrap_or_default();
+    ["SigPnd", "ShdPnd"]
+        .into_iter()
+        .filter_map(|name| status.field(name))
+        .flat_map(|mask| u64::from_str_radix(mask, 16))
         .any(|mask| mask & 1 << (libc::SIGKILL - 1) != 0)
 }

@@ -8,12 +8,13 @@ use std::{io, thread};
 
 use dq_client::Roster;
 use dq_client::pages::{PageClient, Reads};
+use dq_os::lock;
 use dq_sqlite_vfs::{Cache, Error, PAGE_SIZE, Session, Source, VersionId};
 use fuser::{Errno, INodeNo};
 
 use crate::inode::{DATABASE_BITS, Part, VIEW_PREFIX, ViewId};
 use crate::lock_reaper::LockReaper;
-use crate::{Options, Result, Supervisor, lock};
+use crate::{Options, Result, Supervisor};
 
 /// Web frameworks open a connection for each request, which would otherwise have to connect to a node.
 const IDLE_SESSIONS_MAX: usize = 8;

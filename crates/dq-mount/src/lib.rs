@@ -65,13 +65,7 @@ pub use mount::{Mount, Options, Supervisor, clean_up};
 #[doc(hidden)]
 pub use mount::{REQUIREMENTS, config, mounts};
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
 /// A request is served by the thread that receives it, unless too many are waiting for the cluster.
 const THREADS: usize = 32;
 
 type Result<T, E = fuser::Errno> = std::result::Result<T, E>;
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}

@@ -9,14 +9,15 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::Duration;
 
+use dq_os::lock;
 use fuser::{Errno, LockOwner, LockType, ReplyEmpty, RequestId};
 use nix::fcntl::{FcntlArg, fcntl};
 
+use crate::Result;
 use crate::connection::Lock;
 use crate::local::{errno, options, path_of};
 use crate::reply::Reply;
 use crate::view::LockRequest;
-use crate::{Result, lock};
 
 /// A waiter polls, so that it can be interrupted.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);

@@ -4,9 +4,8 @@ use std::sync::{Arc, Mutex, Weak, mpsc};
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
+use dq_os::lock;
 use dq_sqlite_vfs::{Session, Source};
-
-use crate::lock;
 
 /// SQLite's busy handler sleeps for at most 100 ms.
 pub(crate) const RETRY_WITHIN: Duration = Duration::from_millis(200);

@@ -16,6 +16,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use dq_os::lock;
 use dq_sqlite_vfs::{
     CommitPages, Error, NOT_COMMITTED, PAGE_SIZE, Pinned, Reads, Session, Source, VersionId,
 };
@@ -23,7 +24,6 @@ use dq_wire::codes::{BUSY, is_busy};
 
 use crate::cluster::{Cluster, Database};
 use crate::driver::Driver;
-use crate::lock;
 use crate::lock_reaper::{RETRY_WITHIN, Slot};
 
 /// How long a writer waits in one call without seeing a commit.

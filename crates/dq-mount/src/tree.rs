@@ -16,6 +16,7 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
+use dq_os::lock;
 use dq_sqlite_vfs::PAGE_SIZE;
 use fuser::{Errno, FileAttr, FileType, INodeNo, Notifier, Owner, SetAttr};
 
@@ -25,7 +26,7 @@ use crate::inode::{Node, Part, ViewId};
 use crate::local::{self, Entries, Local};
 use crate::source::MountSource;
 use crate::view::{Snapshot, View};
-use crate::{Result, lock, shared_memory};
+use crate::{Result, shared_memory};
 
 const EXTENSIONS: [&str; 4] = [".db", ".db3", ".sqlite", ".sqlite3"];
 /// Most views only ever serve a `stat`. The oldest turn into links.

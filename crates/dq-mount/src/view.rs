@@ -3,18 +3,19 @@
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 
+use dq_os::lock;
 use dq_sqlite_vfs::{Error, PAGE_SIZE, Source};
 use fuser::{Errno, INodeNo, LockOwner, Notifier};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
+use crate::Result;
 use crate::cluster::{Cluster, Database};
 use crate::connection::{Connection, Failure, Lock, refusal};
 use crate::driver::Driver;
 use crate::inode::{Part, ViewId};
 use crate::shared_memory::SharedMemory;
 use crate::source::MountSource;
-use crate::{Result, lock};
 
 pub(crate) struct View {
     pub(crate) id: ViewId,

@@ -1,7 +1,7 @@
 //! The `dq-server` binary: runs a node, and provides the SQL shell and the operator's commands.
 
-#[macro_use]
-mod common;
+#[macro_use(bail)]
+extern crate dq_os;
 
 mod backup;
 mod cmd;
@@ -31,7 +31,8 @@ use dq_backup::internals::{files, sqlite_file};
 use crate::backup::restore;
 use crate::cmd::run::{self, Run, config_file, logs};
 use crate::cmd::{cert, check, hash_password, health, manual, member, recover, secret, statements};
-use crate::common::{Result, lock};
+
+type Result<T, E = Box<dyn std::error::Error>> = std::result::Result<T, E>;
 
 /// The binary's name.
 const NAME: &str = "dq-server";

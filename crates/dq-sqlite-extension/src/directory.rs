@@ -6,7 +6,7 @@ use dq_sqlite_vfs::{Error, Parameters, Provider, Source, stubs};
 use dq_wire::codes::CANTOPEN;
 use std::fs;
 use std::path::Path;
-use std::sync::{Mutex, OnceLock, PoisonError};
+use std::sync::{Mutex, OnceLock};
 use std::time::Duration;
 
 /// Every process of a preloaded script waits for this long if the cluster is down, even one without SQLite.
@@ -91,7 +91,7 @@ pub(crate) fn check_was_visible(database: &str, page_count: u32) -> Result<(), E
     if KNOWN.get().and_then(Option::as_deref).is_none_or(has_it) {
         return Ok(());
     }
-    let mut new = NEW.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut new = dq_os::lock(&NEW);
     if has_it(&new) {
         return Ok(());
     }

@@ -106,7 +106,6 @@ pub unsafe extern "C" fn sqlite3_dqsqlite_init(
 unsafe fn register(api: *const c_void) -> Result<(), Error> {
     // SAFETY: the caller's promise.
     let result = catch_unwind(|| unsafe {
-        process::watch_for_forks();
         directory::prepare();
         dq_sqlite_vfs::register_uris(api, "dq-uri", Arc::new(remote::Cluster))?;
         // Before `dq`, so that it passes paths on to this one, as for ATTACH.

@@ -9,7 +9,7 @@ use std::cell::Cell;
 use std::ffi::{CStr, c_char, c_int, c_void};
 use std::panic::catch_unwind;
 use std::ptr;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 type Db = *mut c_void;
 type Open = unsafe extern "C" fn(*const c_void, *mut Db) -> c_int;
@@ -162,7 +162,7 @@ impl Library {
         if IS_REGISTERING.get() {
             return true;
         }
-        let mut known = KNOWN.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = dq_os::lock(&KNOWN);
         if let Some(&(_, is_ready)) = known.iter().find(|(library, _)| library == self) {
             self.restore_default_vfs();
             return is_ready;

@@ -3,31 +3,20 @@
 
 use crate::settings::{self, Settings};
 use dq_client::pages::PageClient;
+use dq_os::fork::Owner;
 use dq_sqlite_vfs::{Cache, Error, Session};
 use std::ptr;
 use std::sync::atomic::{AtomicPtr, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, Once, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 /// Web frameworks open a connection for each request, which would otherwise have to connect to a node.
 const IDLE_SESSIONS_MAX: usize = 8;
 
-/// Not behind a lock, which another thread could hold during a fork. The values are never freed, so a
-/// child's value cannot have the address of its parent's.
+/// Not behind a lock, which another thread could hold during a fork. The values are never freed.
 static CURRENT: AtomicPtr<Process> = AtomicPtr::new(ptr::null_mut());
 
-pub(crate) fn watch_for_forks() {
-    extern "C" fn in_child() {
-        CURRENT.store(ptr::null_mut(), Ordering::Release);
-    }
-    static ONCE: Once = Once::new();
-    ONCE.call_once(|| {
-        // SAFETY: the handler is async-signal-safe, and the library is never unloaded.
-        let code = unsafe { libc::pthread_atfork(None, None, Some(in_child)) };
-        assert_eq!(code, 0, "out of memory");
-    });
-}
-
 pub(crate) struct Process {
+    owner: Owner,
     client: PageClient,
     cache: Arc<Cache>,
     /// The most recently used session is last.
@@ -37,8 +26,9 @@ pub(crate) struct Process {
 impl Process {
     pub(crate) fn current() -> Result<&'static Process, Error> {
         loop {
+            let old = CURRENT.load(Ordering::Acquire);
             // SAFETY: null, or a leaked box.
-            if let Some(process) = unsafe { CURRENT.load(Ordering::Acquire).as_ref() } {
+            if let Some(process) = unsafe { old.as_ref() }.filter(|it| it.is_current()) {
                 return Ok(process);
             }
             let Settings {
@@ -52,19 +42,19 @@ impl Process {
                 client.watermark().require_latest();
             }
             let new = Box::into_raw(Box::new(Process {
+                owner: Owner::this_process(),
                 client,
                 cache: Cache::new(cache_pages),
                 idle: Mutex::default(),
             }));
             // A thread that loses this race leaks a client without connections.
-            let _ =
-                CURRENT.compare_exchange(ptr::null_mut(), new, Ordering::AcqRel, Ordering::Acquire);
+            let _ = CURRENT.compare_exchange(old, new, Ordering::AcqRel, Ordering::Acquire);
         }
     }
 
     /// False in a forked child, whose copies of the parent's sockets must be neither used nor shut down.
     pub(crate) fn is_current(&self) -> bool {
-        ptr::eq(self, CURRENT.load(Ordering::Acquire))
+        self.owner.forked_from().is_none()
     }
 
     /// Keeps the local reads of a forked child from going back behind those of its parent.
@@ -94,6 +84,6 @@ impl Process {
     }
 
     fn idle(&self) -> MutexGuard<'_, Vec<Session>> {
-        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
+        dq_os::lock(&self.idle)
     }
 }

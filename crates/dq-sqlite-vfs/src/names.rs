@@ -4,7 +4,7 @@ use crate::{Error, stubs};
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
 #[derive(PartialEq, Eq)]
 pub(crate) enum Names {
@@ -42,7 +42,7 @@ impl Directory {
     }
 
     fn resolved(&self) -> MutexGuard<'_, Vec<Vec<u8>>> {
-        self.resolved.lock().unwrap_or_else(PoisonError::into_inner)
+        dq_os::lock(&self.resolved)
     }
 }
 

@@ -5,9 +5,8 @@
 use std::os::fd::AsRawFd;
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
-use std::process::{self, Command};
+use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::time::UNIX_EPOCH;
 use std::{env, io};
 
 use nix::sys::socket::{MsgFlags, recv};
@@ -22,8 +21,7 @@ impl Listener {
     /// Listens to the program that `command` starts, and to its descendants.
     pub fn new(command: &mut Command) -> io::Result<Listener> {
         // The containers of a pod share these names, and can have equal process ids.
-        let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos();
-        let name = format!("dq-exec-{}-{now}", process::id());
+        let name = format!("dq-exec-{:016x}", dq_os::random());
         let socket = UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(&name)?)?;
         socket.set_nonblocking(true)?;
         command.env(VARIABLE, name);

@@ -34,7 +34,6 @@
 mod ahead;
 mod import;
 mod lock;
-mod mutex;
 mod options;
 mod source;
 mod turns;

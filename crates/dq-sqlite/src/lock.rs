@@ -6,7 +6,6 @@
 //! That only decides whose turn it is, and a holder that is cut off loses its turn without knowing. So each holder also
 //! enters itself in a lease, and the leader refuses the commits of its predecessors: see `proto-spec/lease.md`.
 
-use std::hash::{BuildHasher, RandomState};
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -100,7 +99,7 @@ pub fn lock(node: &Node, name: &str) -> Result<LockGuard, Error> {
 
 /// Becomes the holder of a lease, which shuts out the earlier ones.
 fn take_lease(node: &Node, name: String) -> dq_client::Result<Fence> {
-    let random = RandomState::new().hash_one(Instant::now());
+    let random = dq_os::random();
     let holder = format!("{}/{random:016x}", node.address());
     let leases = node.pool(lease::DATABASE);
     leases.execute(lease::CREATE, ())?;

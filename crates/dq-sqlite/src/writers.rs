@@ -9,11 +9,11 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use dq_client::pages::{NumberedPage, OwnNode, PageClient, PageSession, Update, VersionId};
+use dq_os::lock;
 use dq_server::reader::pages::{PageReader, PinnedVersion};
 use dq_vfs::{PAGE_SIZE, Page, PageNo, Version};
 
 use crate::ahead::{AHEAD_PAGES_MAX, Ahead, Pages, copy, id_of};
-use crate::mutex::lock;
 use crate::turns::{Admission, Change, Commit, Step, TURN_PAGES, Turns, Writer};
 use crate::{Error, NOT_DONE, Options, Reads, convert};
 

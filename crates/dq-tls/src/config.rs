@@ -4,7 +4,7 @@ use std::fmt;
 use std::net::IpAddr;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant, SystemTime};
 
 use dq_wire::rights::Rights;
@@ -179,8 +179,7 @@ impl TlsConfig {
                 |it| it.to_string(),
             )
         });
-        let known = self.0.files.member_hosts.lock();
-        known.unwrap_or_else(PoisonError::into_inner).extend(hosts);
+        dq_os::lock(&self.0.files.member_hosts).extend(hosts);
     }
 
     /// Allows connections without TLS too, while a cluster turns it on. Methods that reload the files undo this.
@@ -378,7 +377,7 @@ impl TlsConfig {
     /// Reloads the files now, whether or not they have changed. Logs that they are in use, or why the old ones were
     /// kept.
     pub fn reload(&self) {
-        let mut state = self.0.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = dq_os::lock(&self.0.state);
         let fingerprint = self.0.files.fingerprint();
         state.refused = None;
         state.read(&self.0.files, fingerprint);
@@ -404,7 +403,7 @@ impl TlsConfig {
 
     /// Locks the state, first checking the files if a check is due.
     fn state(&self) -> MutexGuard<'_, State> {
-        let mut state = self.0.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = dq_os::lock(&self.0.state);
         if state.checked_at.elapsed() >= CHECK_INTERVAL {
             let fingerprint = self.0.files.fingerprint();
             if fingerprint != state.fingerprint {

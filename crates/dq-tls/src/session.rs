@@ -188,7 +188,7 @@ impl Session {
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
         // A panic in another thread can at worst leave a state in which decrypting fails.
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+        dq_os::lock(&self.inner)
     }
 
     /// Reads plaintext, blocking until some is available. Returns 0 at end of stream, even without a `close_notify`

@@ -1,7 +1,7 @@
 //! Decides which open connections a reload ends: those whose certificate is revoked, or whose CA or secret is gone.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use rustls::CommonState;
@@ -52,7 +52,7 @@ impl Trust {
         let (true, [own, intermediates @ ..]) = (self.has_lost_ca, chain) else {
             return false;
         };
-        let mut verdicts = self.verdicts.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut verdicts = dq_os::lock(&self.verdicts);
         if verdicts.len() >= VERDICTS_MAX {
             verdicts.clear();
         }

@@ -17,7 +17,7 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -192,10 +192,7 @@ impl Verifier {
         }
         let ((own, _), (names, addresses)) = (peer::hosts(&self.own), peer::hosts(cert));
         let node_name = self.node_name.as_ref().map(ServerName::to_str);
-        let members = self
-            .member_hosts
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let members = dq_os::lock(&self.member_hosts);
         names.iter().chain(&addresses).any(|name| {
             own.first() == Some(name)
                 || name.starts_with('*') && own.contains(name)
@@ -224,10 +221,7 @@ impl Verifier {
             return Ok(());
         }
         // The name is logged here because the error that sends the right alert cannot carry it.
-        let mut logged_at = self
-            .logged_at
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut logged_at = dq_os::lock(&self.logged_at);
         if logged_at.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
             *logged_at = Some(Instant::now());
             log::warn!(

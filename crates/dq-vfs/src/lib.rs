@@ -80,7 +80,6 @@ pub use connection::{Access, Write, WriteSet};
 #[allow(deprecated)]
 pub use deprecated::{Place, Ration, Turns};
 pub use ffi::alloc::{MemoryBudget, Permit, large_value_bytes};
-pub use ffi::fork::process_id;
 pub use ffi::process::{
     Extension, ExtensionInit, check_sqlite, is_single_threaded, sqlite_version,
     use_sqlite_exclusively,

@@ -16,6 +16,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use dq_mount::handles::{Handles, Listings};
 use dq_mount::local::{self, Entries, Local, NewFile};
 use dq_mount::reply::{Entry, Reply};
+use dq_os::lock;
 use fuser::{
     Errno, FileHandle, FileType, Filesystem, INodeNo, InitFlags, KernelConfig, LockOwner, Mode,
     OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty,
@@ -26,7 +27,6 @@ use fuser::{
 use self::reply::{Inode, READ_ONLY, Result, absent, attributes, entry, kind, localized, opened};
 use crate::contents::Reading;
 use crate::files::{Files, Place, Writer};
-use crate::lock;
 use crate::queue::Queue;
 use crate::tree::{Attributes, NAME_BYTES, NAME_MAX, nanoseconds, now};
 

@@ -51,17 +51,10 @@ pub use snapshot::{Snapshot, usage};
 pub use standby::{Options, Standby};
 pub use tree::Usage;
 
-use std::hash::{BuildHasher, RandomState};
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
 /// The size of the pieces in which contents are stored.
 const BLOCK: u64 = 16 << 10;
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// Returns a number that no other process will choose, and that SQLite can store.
 fn unique() -> u64 {
-    RandomState::new().hash_one(tree::now()) >> 1
+    dq_os::random() >> 1
 }

@@ -11,6 +11,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::{fs, io, thread};
 
 use dq_mount::local::{self, Local, path_of};
+use dq_os::lock;
 use fuser::{MountOption, Session, SessionUnmounter};
 use nix::fcntl::{OFlag, open};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
@@ -22,7 +23,7 @@ use crate::files::Files;
 use crate::filesystem::{Requests, Served};
 use crate::queue::Queue;
 use crate::tree::{Attributes, ROOT};
-use crate::{Error, Result, lock, namespace, seal};
+use crate::{Error, Result, namespace, seal};
 
 /// The threads that serve the kernel's requests. A few are enough, since they wait only for the local disk.
 const THREADS: usize = 4;

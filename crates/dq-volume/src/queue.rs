@@ -9,12 +9,13 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use std::{io, mem};
 
+use dq_os::lock;
 use nix::errno::Errno;
 
 use crate::batch::{Batch, Sealer};
 use crate::files::{Files, Wait};
 use crate::metrics::Number;
-use crate::{Error, Metrics, lock};
+use crate::{Error, Metrics};
 
 /// How long a full batch should take after a recent barrier, and otherwise.
 const SHORT_BATCH: Duration = Duration::from_millis(25);

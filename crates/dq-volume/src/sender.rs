@@ -7,11 +7,13 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use std::{io, mem, thread};
 
+use dq_os::lock;
+
 use crate::batch::Sealer;
 use crate::queue::Queue;
 use crate::store::{Prepared, Store};
 use crate::vacuum::Vacuum;
-use crate::{Error, Result, lock};
+use crate::{Error, Result};
 
 /// The most batches in flight.
 const THREADS: usize = 2;

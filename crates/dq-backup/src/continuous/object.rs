@@ -5,10 +5,9 @@ use std::ops::Range;
 use std::sync::Mutex;
 
 use bytes::Bytes;
-use dq_client::spill::{Block, Spill};
+use dq_os::lock;
+use dq_os::spill::{Block, Spill};
 use ring::digest::{Context, SHA256};
-
-use crate::lock;
 
 /// The size of the pieces in which a tick is built, spilled and verified.
 const CHUNK: usize = 256 << 10;

@@ -9,6 +9,8 @@ use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use dq_os::lock;
+
 use super::object::Object;
 use super::periods::IDLE_MAX;
 use super::resume::{self, Tip};
@@ -16,10 +18,9 @@ use super::runs::Runs;
 use super::tick::{self, Before, Keys};
 use super::uploader::{Kind, Queue};
 use super::{Position, Run, Time};
+use crate::Result;
 use crate::encryption::Identities;
 use crate::scheduled::{Context, POLL_INTERVAL, Sample, Versions, caught, check_encryption};
-use crate::store::random;
-use crate::{Result, lock};
 
 /// An idle run gets an empty tick this often, which tells it from a dead one.
 pub(crate) const HEARTBEAT: Duration = Duration::from_secs(60);
@@ -446,8 +447,8 @@ impl Active {
         let run = Run {
             generation: highest.generation.saturating_add(1),
             index: sample.index,
-            id: random() as u32,
-            stream: random(),
+            id: dq_os::random() as u32,
+            stream: dq_os::random(),
             ..Run::default()
         };
         Active {

@@ -8,13 +8,13 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use dq_client::memory;
-use dq_client::spill::{Home, Spill};
+use dq_os::disk::Space;
+use dq_os::spill::{Home, Spill};
+use dq_os::{lock, memory};
 
 use super::Position;
 use super::object::{Builder, Object, Room};
 use super::runs::hash_lists;
-use crate::lock;
 use crate::scheduled::Context;
 use crate::store::{FREE_MIN, Response, Store, Unavailable};
 
@@ -66,14 +66,7 @@ impl Queue {
         // This much is otherwise left to the kernel's cache.
         let quarter = memory::allowed(Path::new("/")).map_or(usize::MAX, |all| (all / 4) as usize);
         // On a small volume, the usual reserve would leave no room at all.
-        let disk = nix::sys::statvfs::statvfs(scratch);
-        #[allow(
-            clippy::useless_conversion,
-            reason = "the types differ between systems"
-        )]
-        let size = disk.map_or(u64::MAX, |it| {
-            u64::from(it.blocks()) * u64::from(it.fragment_size())
-        });
+        let size = Space::at(scratch).map_or(u64::MAX, |it| it.size);
         let free_min = FREE_MIN.min(size / 4);
         let home = Home {
             directory: scratch.to_owned(),

@@ -8,16 +8,17 @@ use std::time::{Duration, Instant};
 
 use dq_client::pages::{Observer, PageClient};
 use dq_client::{Config, Pool, Roster};
+use dq_os::lock;
 use dq_raft::log::identity::ClusterId;
 use dq_server::metrics::BackupMetrics;
 
 use super::mirror::Mirror;
+use crate::Result;
 use crate::is_user_data;
 use crate::scheduled::{
     Owner, Ownership, Progress, Sample, Settings, Source, Versions, Writer, check_encryption,
 };
 use crate::store::Store;
-use crate::{Result, lock};
 
 /// A sample that takes longer to pin is taken again. The process may have been paused, and its time would be wrong.
 const PIN_TIME_MAX: Duration = Duration::from_secs(5);

@@ -6,10 +6,11 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use dq_client::{Member, NodeStatus, Pool, Role};
+use dq_os::lock;
 use dq_wire::BackupSettings;
 
 use super::{Retention, Settings};
-use crate::{Result, lock};
+use crate::Result;
 
 /// How long to wait for a majority of the voters, and for the other members. One of those may be a dead leader.
 const TIMEOUT: Duration = Duration::from_secs(5);

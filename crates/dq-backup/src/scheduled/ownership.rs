@@ -6,6 +6,7 @@
 
 use std::sync::{Arc, Mutex};
 
+use dq_os::lock;
 use dq_raft::log::identity::CLUSTER_FILE;
 
 use super::owner::{Claim, Owner};
@@ -15,10 +16,10 @@ use crate::continuous::Position;
 use crate::continuous::runs::Runs;
 use crate::continuous::time::Time;
 use crate::manifest::Manifest;
-use crate::store::{Response, State, Store, Unavailable, random};
+use crate::store::{Response, State, Store, Unavailable};
 use crate::stored::Stored;
 use crate::strangers::{self, Recorded};
-use crate::{Result, is_user_data, lock};
+use crate::{Result, is_user_data};
 
 /// The table of the claims under which the cluster was refused.
 const REFUSALS: &str = "backup_refusals";
@@ -93,7 +94,7 @@ impl Ownership {
         known.current_in = None;
         let mut own = self.source.owner()?;
         let Some(before) = self.read_owner(known)? else {
-            let id = format!("{:016x}", random());
+            let id = format!("{:016x}", dq_os::random());
             let witnesses = self.witnesses(&id, known)?;
             let claimed = self.state_ahead(&witnesses).and_then(|inherited| {
                 (own.claim, own.retention) = (

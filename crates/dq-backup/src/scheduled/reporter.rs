@@ -3,11 +3,11 @@
 use std::sync::{Arc, Mutex};
 use std::time::SystemTime;
 
+use dq_os::lock;
 use dq_server::metrics::BackupMetrics;
 
 use super::Source;
 use crate::continuous::{Position, Run};
-use crate::lock;
 
 /// How the backups are doing.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

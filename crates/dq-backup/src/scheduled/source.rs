@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use dq_client::Pool;
+use dq_os::lock;
 use dq_server::internals::{BackupLocation, TermStart};
 use dq_server::metrics::BackupMetrics;
 use dq_server::{Meter, Node, Reader};
@@ -15,8 +16,8 @@ use dq_wire::BackupSettings;
 
 use super::members::{Others, Poll};
 use super::{Owner, Progress, Settings};
+use crate::Result;
 use crate::store::Store;
-use crate::{Result, lock};
 
 /// How long a quorum may take to confirm a sample.
 const CONFIRM_TIMEOUT: Duration = Duration::from_millis(2500);

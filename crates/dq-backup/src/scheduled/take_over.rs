@@ -16,7 +16,7 @@ use crate::Result;
 use crate::continuous::Position;
 use crate::continuous::runs::Runs;
 use crate::continuous::ticker::HEARTBEAT;
-use crate::store::{Store, random};
+use crate::store::Store;
 use crate::strangers;
 
 /// How long a store that has just changed is watched, and how late an idle writer's tick may be.
@@ -73,7 +73,7 @@ impl TakeOver {
         let mut own = describe(cluster)?;
         // The new cluster's log is shorter than the one that the stored states came from.
         own.claim = Claim {
-            id: format!("{:016x}", random()),
+            id: format!("{:016x}", dq_os::random()),
             inherited: latest(&*self.store)?.map(|it| it.name),
         };
         own.retention = Owner::read(&*self.store)?.map_or_else(Default::default, |it| it.retention);

@@ -8,6 +8,7 @@ use std::time::{Instant, SystemTime};
 use std::{fmt, fs};
 
 use bytes::Bytes;
+use dq_os::lock;
 use dq_raft::log::identity::ClusterId;
 use dq_raft::rng::Rng;
 use dq_vfs::{Page, PageNo, Version};
@@ -18,7 +19,6 @@ use crate::continuous::Position;
 use crate::continuous::history::History;
 use crate::continuous::replay::replay;
 use crate::continuous::runs::{LAST, Runs};
-use crate::lock;
 use crate::store::{Item, Response, Unavailable};
 use crate::write::file_pages;
 

@@ -10,10 +10,11 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use dq_client::WorkingDirectory;
+use dq_os::disk::Space;
 use dq_raft::log::identity::CLUSTER_FILE;
 
 use super::{
-    Content, Entry, Item, Response, SMALL, Sink, State, Store, Unavailable, failed_at, join, random,
+    Content, Entry, Item, Response, SMALL, Sink, State, Store, Unavailable, failed_at, join,
 };
 use crate::Result;
 use crate::files::{HumanBytes, UNFINISHED, parent};
@@ -120,7 +121,7 @@ impl Store for Directory {
         let unfinished = if is_in_run(path) {
             file.with_file_name(UNFINISHED)
         } else {
-            file.with_file_name(format!(".{:016x}{UNFINISHED}", random()))
+            file.with_file_name(format!(".{:016x}{UNFINISHED}", dq_os::random()))
         };
         let written = self.write_durably(&unfinished, &file, size, content);
         if written.is_err() {
@@ -238,12 +239,14 @@ pub(crate) fn check_free_space(
 ) -> Response<()> {
     let device = |path: &Path| Some(path.metadata().ok()?.dev());
     let is_shared = data.is_some_and(|it| device(it) == device(directory));
-    let system = nix::sys::statvfs::statvfs(directory).map_err(io::Error::from);
-    let system = system.map_err(failed_at(directory))?;
-    let free = system.blocks_available() as u64 * system.fragment_size() as u64;
+    let Space {
+        free,
+        inodes,
+        free_inodes,
+        ..
+    } = Space::at(directory).map_err(failed_at(directory))?;
     let needed = bytes + FREE_MIN * u64::from(is_shared);
     // Btrfs reports no inodes at all, and network file systems may make up their counts. Only the node's disk needs a reserve.
-    let (inodes, free_inodes) = (system.files() as u64, system.files_available() as u64);
     let needed_inodes = files as u64 + FREE_INODES_MIN.min(inodes / 4);
     let shortage = if free < needed {
         let (free, needed) = (HumanBytes(free), HumanBytes(needed));

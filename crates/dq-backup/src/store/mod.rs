@@ -27,7 +27,6 @@ use std::sync::Arc;
 use std::{fmt, fs, io};
 
 use bytes::Bytes;
-use ring::rand::{SystemRandom, generate};
 
 pub(crate) use self::directory::{Directory, FREE_MIN, check_free_space};
 pub use self::entry::{Entry, State};
@@ -115,7 +114,7 @@ pub trait Store: fmt::Display + Send + Sync {
         if let Some(id) = self.id()? {
             return Ok(Some(id));
         }
-        self.put(ID_FILE, format!("{:016x}\n", random()).into())?;
+        self.put(ID_FILE, format!("{:016x}\n", dq_os::random()).into())?;
         self.id()
     }
 
@@ -176,7 +175,7 @@ pub trait Store: fmt::Display + Send + Sync {
     ) -> Result<bool> {
         let name = entry.name();
         // Two writers may choose a name in the same second. At most one finds its claim alone.
-        let claim = format!("{name}/.writer-{:016x}", random());
+        let claim = format!("{name}/.writer-{:016x}", dq_os::random());
         self.put(&claim, Bytes::from_static(b"\n"))?;
         // A claim that may not be deleted does no harm, and expires with its backup.
         let release = || drop(self.delete(&claim));
@@ -286,10 +285,4 @@ pub(crate) fn join(directory: &str, name: &str) -> String {
         ("", path) | (path, "") => path.to_owned(),
         _ => format!("{directory}/{name}"),
     }
-}
-
-/// Returns a number for a name that no other writer chooses.
-pub(crate) fn random() -> u64 {
-    let bytes = generate(&SystemRandom::new()).expect("the system provides random numbers");
-    u64::from_le_bytes(bytes.expose())
 }

@@ -10,7 +10,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use dq_client::Member;
-use dq_client::signals::Uninterrupted;
+use dq_os::signals::Uninterrupted;
 use dq_server::internals::threads::named_thread;
 use dq_server::{BindAddr, Dial};
 use dq_wire::{Header, PROTOCOL_V1, Request, Response};
@@ -248,7 +248,7 @@ impl Shared {
 
     fn lock(&self) -> MutexGuard<'_, State> {
         // Each field is valid by itself, so a poisoned lock is harmless.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        dq_os::lock(&self.state)
     }
 }
 

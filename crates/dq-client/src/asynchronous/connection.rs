@@ -3,10 +3,11 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 
+use dq_os::lock;
+
 use super::exchange::{Commit, RollBack, SqlRequest, exchange};
 use super::work::{self, Checkout};
 use crate::error::{Error, ErrorKind, Outcome, Result};
-use crate::lock;
 use crate::params::Params;
 use crate::retry::RetryOn;
 use crate::row::FromRow;

@@ -13,11 +13,11 @@ use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use dq_os::lock;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::task::JoinError;
 
 use crate::error::{Error, ErrorKind, Result};
-use crate::lock;
 use crate::pool::Connection;
 use crate::session::{InterruptHandle, Session};
 

@@ -46,9 +46,7 @@ impl Conn {
         is_named: bool,
     ) -> Result<()> {
         let request = Request::Open { name, flags, vfs };
-        let id = (self.has_exact_refusals && is_named)
-            .then(new_session_id)
-            .flatten();
+        let id = (self.has_exact_refusals && is_named).then(new_session_id);
         self.send_with(|protocol, out| {
             let start = out.len();
             protocol.send(&request, out);
@@ -203,8 +201,6 @@ impl fmt::Debug for Resolver {
     }
 }
 
-/// Returns `None` if the system provides no random numbers. The session then works without receipts.
-fn new_session_id() -> Option<SessionId> {
-    let random = ring::rand::generate(&ring::rand::SystemRandom::new()).ok()?;
-    Some(SessionId(u128::from_le_bytes(random.expose())))
+fn new_session_id() -> SessionId {
+    SessionId(u128::from(dq_os::random()) << 64 | u128::from(dq_os::random()))
 }

@@ -31,13 +31,13 @@ use std::sync::{Arc, Mutex, OnceLock, Weak, mpsc};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use dq_os::{lock, push_live};
 use dq_wire::Request;
 
 use super::{Connector, Discovery, Probed, deadline, register, spawn};
 use crate::conn::Conn;
 use crate::error::{Error, ErrorKind, Result};
 use crate::stream::Stream;
-use crate::{lock, push_weak};
 
 /// The check interval. A request is overdue once two checks have seen it.
 const TICK: Duration = Duration::from_millis(25);
@@ -122,7 +122,7 @@ impl Watched {
             return;
         }
         let discovery = Weak::clone(&self.discovery);
-        if let Err(error) = crate::signals::spawn("dq-client-watchdog", move || run(&discovery)) {
+        if let Err(error) = dq_os::signals::spawn("dq-client-watchdog", move || run(&discovery)) {
             log::debug!("cannot watch the leader: cannot start a thread: {error}");
             self.is_running.store(false, SeqCst);
         }
@@ -224,7 +224,11 @@ pub(super) fn watch(discovery: &Arc<Discovery>, conn: &mut Conn) {
         verdict: OnceLock::new(),
         is_running: Arc::clone(&discovery.watchdog.is_running),
     });
-    push_weak(&mut lock(&discovery.watchdog.connections), &watched);
+    push_live(
+        &mut lock(&discovery.watchdog.connections),
+        Arc::downgrade(&watched),
+        |it| it.strong_count() > 0,
+    );
     conn.set_watched(watched);
 }
 

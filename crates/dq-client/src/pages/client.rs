@@ -4,6 +4,7 @@ use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::{Duration, Instant};
 
+use dq_os::lock;
 use dq_wire::pages::{PAGE_SESSION_ID, PageRequest, PageResponse, VFS_PAGES};
 use dq_wire::{Request, Response};
 
@@ -17,7 +18,6 @@ use crate::conn::Conn;
 use crate::error::{Error, ErrorKind};
 use crate::leader::watchdog::Watched;
 use crate::leader::{Connector, deadline};
-use crate::lock;
 use crate::protocol::Reply;
 use crate::roster::{Contact, FOREIGN, Greeting, Roster};
 use crate::store::NodeStore;
@@ -255,7 +255,7 @@ impl PageClient {
         for address in due {
             let (client, database) = (self.clone(), database.to_owned());
             // Without a thread, the node is avoided until the next check.
-            let _ = crate::signals::spawn("dq-client-probe", move || {
+            let _ = dq_os::signals::spawn("dq-client-probe", move || {
                 let pin = PageRequest::Pin {
                     cached: None,
                     seen: None,

@@ -91,10 +91,7 @@ impl PageSession {
         let first_grant = self.grant;
         let pins = then == Then::Pin && first_grant.is_some();
         // All attempts name the same one, since any of them may be the one that takes effect.
-        let next = (then == Then::Lock).then(new_commit_id).transpose();
-        let next = next
-            .inspect_err(|_| self.unlock())
-            .map_err(within_transaction)?;
+        let next = (then == Then::Lock).then(new_commit_id);
         let (mut is_in_doubt, mut applied, mut kept_at) = (false, None, None);
         let mut attempt = |session: &mut PageSession, until| {
             if session.holder.is_none() {

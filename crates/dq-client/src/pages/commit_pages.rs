@@ -2,11 +2,11 @@
 
 use std::ops::Range;
 
+use dq_os::spill::Block;
 use dq_wire::PAGE_SIZE;
 use dq_wire::codes::IOERR_READ;
 
 use super::{NumberedPage, PageError};
-use crate::spill::Block;
 
 /// Where the content of a page is.
 #[derive(Clone, Copy)]

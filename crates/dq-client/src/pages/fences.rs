@@ -3,11 +3,11 @@
 use std::fmt::Debug;
 use std::sync::{Arc, Mutex};
 
+use dq_os::lock;
 use dq_wire::codes::ERROR;
 use dq_wire::lease::{FENCES_MAX, Fence};
 
 use super::{PageClient, PageError};
-use crate::lock;
 
 #[derive(Debug)]
 pub(super) struct Condition {

@@ -5,12 +5,12 @@ use std::sync::{Arc, Mutex, Weak};
 use std::thread;
 use std::time::Duration;
 
+use dq_os::lock;
 use dq_wire::pages::SILENCE_MS;
 
 use super::LockOwner;
 use crate::conn::Interrupt;
 use crate::error::Error;
-use crate::lock;
 
 /// Several keepalives may be late before the leader gives up on a lock holder.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(SILENCE_MS / 6);
@@ -35,7 +35,7 @@ impl Keepalives {
         let mut holders = lock(&self.0);
         if holders.is_none() {
             let this = self.clone();
-            let spawned = crate::signals::spawn("dq-client-keepalive", move || this.run());
+            let spawned = dq_os::signals::spawn("dq-client-keepalive", move || this.run());
             spawned.map_err(|error| Error::io("cannot start a thread", error))?;
         }
         let holder = Arc::new(Holder { connection, owner });

@@ -164,7 +164,7 @@ impl PageSession {
         until: Instant,
     ) -> crate::Result<PendingLock> {
         // An abandoned attempt may still be granted the lock, so it must not share its id with this one.
-        let id = new_commit_id()?;
+        let id = new_commit_id();
         let follower = self
             .own_node
             .as_ref()

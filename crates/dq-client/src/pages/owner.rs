@@ -4,7 +4,8 @@
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 
-use crate::lock;
+use dq_os::lock;
+use dq_os::task::Status;
 
 /// A thread that is watched through Linux's `/proc`. One that cannot be found there counts as running.
 #[derive(Debug, Default)]
@@ -26,17 +27,12 @@ impl LockOwner {
     }
 
     pub(super) fn is_stopped(&self) -> bool {
-        let status = std::fs::read(format!("/proc/{}/status", self.thread.load(Relaxed)))
-            .unwrap_or_default();
-        let status = String::from_utf8_lossy(&status);
-        let field = |name: &str| {
-            status
-                .lines()
-                .find_map(|line| Some(line.strip_prefix(name)?.trim()))
-        };
-        let switches = field("voluntary_ctxt_switches:").and_then(|it| it.parse().ok());
+        let status = Status::of(self.thread()).unwrap_or_default();
+        let switches = (status.field("voluntary_ctxt_switches")).and_then(|it| it.parse().ok());
         let has_run = std::mem::replace(&mut *lock(&self.switches), switches) != switches;
         // Under `strace`, a thread is in a tracing stop most of the time, and still makes progress.
-        field("State:").is_some_and(|it| it.starts_with('T') || it.starts_with('t') && !has_run)
+        status
+            .state()
+            .is_some_and(|it| it == 'T' || it == 't' && !has_run)
     }
 }

@@ -9,6 +9,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
+use dq_os::{lock, push_live};
+
 use super::{Inner, Pool};
 use crate::config::Config;
 use crate::leader::Discovery;
@@ -16,7 +18,6 @@ use crate::roster::Roster;
 use crate::session::Session;
 use crate::store::NodeStore;
 use crate::stream::Stream;
-use crate::{lock, push_weak};
 
 /// How many tasks may open or check a connection at once. Each occupies one of tokio's blocking threads.
 #[cfg(feature = "tokio")]
@@ -82,7 +83,9 @@ impl PoolGroup {
     }
 
     fn add(&self, pool: Pool) -> Pool {
-        push_weak(&mut lock(&self.pools), &pool.inner);
+        push_live(&mut lock(&self.pools), Arc::downgrade(&pool.inner), |it| {
+            it.strong_count() > 0
+        });
         pool
     }
 

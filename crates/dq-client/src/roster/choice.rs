@@ -8,12 +8,14 @@ use std::collections::BTreeSet;
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
+use dq_os::lock;
+use dq_os::signals::spawn;
+
 use super::{Greeting, Roster};
 use crate::address::pin_each;
 use crate::config::Config;
 use crate::leader::deadline;
-use crate::signals::spawn;
-use crate::{Member, Role, lock};
+use crate::{Member, Role};
 
 /// How long the other addresses get to respond, and how long their responses count.
 const PATIENCE: Duration = Duration::from_secs(1);

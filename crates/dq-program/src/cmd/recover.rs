@@ -15,7 +15,7 @@ use dq_raft::log::rebuild::Rebuild;
 use dq_raft::log::{identity, recover::analyze, succession};
 use dq_raft::{RecoverError, RecoverOptions};
 use dq_server::internals::plan::{NodeView, objections_to_recovery};
-use dq_server::internals::{clock, directory, page_memory, snapshot};
+use dq_server::internals::{directory, page_memory, snapshot};
 use dq_wire::{Configuration, Role, Server};
 
 use super::check::replay;
@@ -159,7 +159,7 @@ impl Recover {
         if self.dry_run {
             return Ok(writeln!(io::stdout(), "nothing was changed")?);
         }
-        let (index, term) = succession::replace_members(&dir, &wanted, clock::seed(), &options)
+        let (index, term) = succession::replace_members(&dir, &wanted, dq_os::random(), &options)
             .map_err(|error| {
                 format!(
                     "{error} (in {path}); the recovery may be incomplete: fix the cause, and repeat this command before \

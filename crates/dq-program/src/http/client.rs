@@ -4,6 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 
+use dq_os::lock;
 use dq_server::Peer;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
@@ -11,7 +12,6 @@ use tokio::time::{Instant, sleep_until};
 use super::auth::Access;
 use super::quota::Permit;
 use super::response::Failure;
-use crate::lock;
 
 pub(super) const STOPPING: &str = "the node is stopping";
 

@@ -9,11 +9,11 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use dq_os::lock;
 use tokio::task::{AbortHandle, Id, JoinSet};
 
 use super::client::Client;
 use super::router::Scope;
-use crate::lock;
 
 /// Connections reserved for probes while all others have requests in flight.
 const RESERVE: usize = 16;

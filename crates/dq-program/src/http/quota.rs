@@ -4,9 +4,8 @@ use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, Weak};
 
+use dq_os::lock;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-
-use crate::lock;
 
 /// Returns how much of a total one client may hold.
 fn share_of(total: usize) -> usize {

@@ -6,10 +6,9 @@ use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::Duration;
 
+use dq_os::lock;
 use dq_server::internals::listener::{Network, PendingConnections};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
-
-use crate::lock;
 
 /// The limit of a node.
 const CONNECTIONS_MAX: u64 = 65_536;

@@ -7,8 +7,8 @@ use std::io;
 use std::path::Path;
 use std::sync::LazyLock;
 
-use dq_client::memory;
-use dq_client::spill::{Block, Spill};
+use dq_os::memory;
+use dq_os::spill::{Block, Spill};
 use dq_wire::codes::wire::FULL;
 
 use super::budget::{ROWS, Share};

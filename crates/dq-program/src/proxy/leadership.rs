@@ -9,9 +9,9 @@ use std::time::{Duration, Instant};
 
 use dq_client::relay::Route;
 use dq_client::{Identity, Obstacle};
+use dq_os::lock;
 
 use crate::connect::with_connection_advice;
-use crate::lock;
 
 /// How often the leader is asked.
 const INTERVAL: Duration = Duration::from_secs(1);

@@ -19,10 +19,10 @@ use dq_client::{
     Attempts, Cluster, Connection, ErrorKind, InterruptHandle, Outcome, Pool, RetryOn, Rows,
     Session,
 };
+use dq_os::lock;
 use dq_wire::codes::ABORT_ROLLBACK;
 
 use super::{ShellError, announce_wait};
-use crate::lock;
 use crate::settings::{CHECK_AFTER, Settings};
 use crate::sql::classify::{Effect, StatementKind, Transaction, foreign_keys};
 use crate::sql::errors::{explain, has_no_columns};

@@ -4,6 +4,7 @@ use std::io::{self, IsTerminal, Write};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use dq_os::lock;
 use nix::sys::signal::{SigSet, Signal};
 use rustyline::completion::{Completer, FilenameCompleter, Pair};
 use rustyline::error::ReadlineError;
@@ -17,7 +18,6 @@ use unicode_width::UnicodeWidthStr;
 use super::commands::COMMANDS;
 use super::connection::{Activity, SharedInterrupt};
 use super::{Next, Shell};
-use crate::lock;
 use crate::sql::literal::quoted;
 use crate::sql::splitter::{Splitter, begins_with};
 

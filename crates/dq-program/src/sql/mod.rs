@@ -16,7 +16,8 @@ pub(crate) mod write_lock;
 use std::io::Read;
 use std::sync::LazyLock;
 
-use dq_client::{Session, memory};
+use dq_client::Session;
+use dq_os::memory;
 
 use self::lines::read_line;
 use self::splitter::{Splitter, Statement};

@@ -135,7 +135,7 @@ fn error_about_permissions_names_the_user_and_the_owner() {
 #[test]
 fn log_states_the_memory_limit() {
     let node = testutil::single(&["--memory", "64M"]);
-    let found = dq_client::memory::allowed("/".as_ref()).expect("known") >> 20;
+    let found = dq_os::memory::allowed("/".as_ref()).expect("known") >> 20;
     let line = format!("may use {found} MiB of memory, of which database pages get up to 64 MiB");
     wait_for_log(TIMEOUT, &node, &line);
 }

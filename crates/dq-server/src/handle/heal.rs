@@ -2,6 +2,7 @@
 
 use std::time::SystemTime;
 
+use dq_os::disk::Space;
 use dq_raft::disk::{Disk, Listed};
 use dq_raft::log::recover::Suspect;
 use dq_raft::log::synced::SYNCED_FILE;
@@ -11,7 +12,6 @@ use dq_wire::disk::names::{FileName, PAGE_FILE};
 use super::{NodeBuilder, StartError, load};
 use crate::boot::damage::{Damage, Symptom};
 use crate::io::net::listener::Listener;
-use crate::io::sys::host::disk_space;
 use crate::join;
 use crate::metrics::unix_seconds;
 
@@ -81,7 +81,7 @@ impl NodeBuilder {
                 .is_some_and(|it| file.name.starts_with(it))
         };
         let freed: u64 = files.iter().filter(is_deleted).map(|it| it.size).sum();
-        let lacking = needed.checked_sub(disk_space(&self.dir)?.1 + freed)?;
+        let lacking = needed.checked_sub(Space::at(&self.dir).ok()?.free + freed)?;
         Some(format!(
             "the disk has no room for a second copy of the data: free {} MiB, and start the node again",
             lacking.div_ceil(1 << 20)

@@ -76,5 +76,5 @@ pub(crate) fn id_in(path: &Path) -> Result<u64, StartError> {
 
 /// Returns an id that no other node is likely to have: 32 bits, never 0 or 1.
 fn fresh_id() -> u64 {
-    2 + clock::seed() % (u64::from(u32::MAX) - 1)
+    2 + dq_os::random() % (u64::from(u32::MAX) - 1)
 }

@@ -9,13 +9,13 @@ use std::time::Duration;
 use crossbeam_channel::Sender;
 use dq_client::Pool;
 use dq_client::pipe::Entrance;
+use dq_os::lock;
 use tempfile::TempDir;
 
 use crate::io::event_loop::Exit;
 use crate::io::mailbox::{Mail, Mailbox};
 use crate::io::net::listener::{BindAddr, Listener};
 use crate::io::net::socket::Pipes;
-use crate::io::sys::threads::lock;
 use crate::metrics::Metrics;
 use crate::metrics::meter::Meter;
 use crate::node::{Input, Status};

@@ -3,8 +3,7 @@
 use std::fmt;
 use std::path::Path;
 
-#[cfg(not(target_os = "macos"))]
-use dq_client::memory::{allowed, allowed_by_files};
+use dq_os::memory::allowed;
 
 /// The default limit, as a divisor of the available memory. The rest is left for requests and responses, SQLite, the
 /// log, other processes and the page cache.
@@ -114,16 +113,10 @@ fn limit_on(root: &Path, configured: Option<u64>) -> Result<usize, LimitError> {
     let bytes = match (configured, allowed(root)) {
         (Some(bytes), _) if bytes < BYTES_MIN => return Err(LimitError::TooLow),
         (Some(configured), Some(available)) if configured > available => {
-            let error = LimitError::TooHigh {
+            return Err(LimitError::TooHigh {
                 configured,
                 available,
-            };
-            if allowed_by_files(root).is_some_and(|stated| configured > stated) {
-                return Err(error);
-            }
-            // Where /proc/meminfo is hidden, 0.9.0 started with such a limit, and an upgrade must not stop a service.
-            log::warn!("{error}");
-            configured
+            });
         }
         (Some(bytes), _) => bytes,
         (None, Some(allowed)) => (allowed / SHARE).max(BYTES_MIN),
@@ -131,18 +124,6 @@ fn limit_on(root: &Path, configured: Option<u64>) -> Result<usize, LimitError> {
     };
     Ok(usize::try_from(bytes).unwrap_or(usize::MAX))
 }
-
-/// macOS has only the machine's size.
-#[cfg(target_os = "macos")]
-fn allowed(_: &Path) -> Option<u64> {
-    use sysctl::{Ctl, Sysctl};
-
-    let size = Ctl::new("hw.memsize").and_then(|it| it.value_string());
-    size.ok()?.parse().ok()
-}
-
-#[cfg(target_os = "macos")]
-use allowed as allowed_by_files;
 
 #[cfg(test)]
 mod tests {
@@ -192,7 +173,7 @@ mod tests {
         // Without any files, as under `ProcSubset=pid`, the kernel tells the machine's size.
         let machine = allowed(root.path()).expect("it is known") as usize;
         assert_eq!(limit(None), Ok(machine / 2));
-        assert_eq!(limit(Some(1 << 60)), Ok(1 << 60), "only a warning");
+        assert!(limit(Some(1 << 60)).is_err());
         write(
             "proc/meminfo",
             "MemTotal:       1048576 kB\nMemFree: 1 kB\n",

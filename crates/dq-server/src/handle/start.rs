@@ -32,7 +32,6 @@ use crate::io::net::tls::Handshakes;
 use crate::io::peer::read_index::ReadIndexClient;
 use crate::io::peer::stream::Peers;
 use crate::io::pool::Workers;
-use crate::io::sys::clock;
 use crate::io::sys::host::Host;
 use crate::metrics::meter::Meter;
 use crate::reader::Readers;
@@ -270,7 +269,7 @@ impl NodeBuilder {
         let Settings { id, address, .. } = self.settings.clone();
         let dir = load::open(&self.dir)?;
         let (election_timeout_ms, heartbeat_ms) = self.timeouts();
-        let fresh = ClusterId::new([clock::seed(), clock::seed()]);
+        let fresh = ClusterId::new([dq_os::random(), dq_os::random()]);
         let fresh = self.identity.then_some(fresh);
         let bootstraps = self.bootstrap && (id == 1 || id == BOOTSTRAP_ID);
         let boot = Boot {
@@ -278,7 +277,7 @@ impl NodeBuilder {
                 id,
                 election_timeout_ms,
                 heartbeat_ms,
-                seed: clock::seed(),
+                seed: dq_os::random(),
                 log_bytes_max: self.log_memory,
             },
             address: &address,
@@ -312,7 +311,7 @@ impl NodeBuilder {
             generation: Generation::of(loaded.driver.term()),
             log_end: loaded.driver.log_end(),
             earlier_addresses: loaded.earlier_addresses.clone(),
-            process: clock::seed(),
+            process: dq_os::random(),
             disk: dir.disk().clone(),
             dir: self.dir.clone(),
         };
@@ -322,12 +321,12 @@ impl NodeBuilder {
             (self.checkpoint_above).unwrap_or_else(|| memory().min(CHECKPOINT_ABOVE));
         let checkpoints = Arc::new(loaded.checkpoints(dir.disk(), checkpoint_above));
         // A follower receives an entry whole, beside its pages and the entry before. Its machine is taken to be like this one.
-        let bulk = dq_client::memory::for_bulk_work();
+        let bulk = dq_os::memory::for_bulk_work();
         let settings = Settings {
             searches,
             checks_indexes: true,
             chunks_above: self.settings.chunks_above.min(bulk),
-            entry_bytes_safe: dq_client::memory::beside_pages(),
+            entry_bytes_safe: dq_os::memory::beside_pages(),
             checkpoint_above,
             process: candidate.process,
             ..self.settings.clone()

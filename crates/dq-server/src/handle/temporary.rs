@@ -2,11 +2,11 @@
 
 use std::net::Ipv4Addr;
 
+use dq_os::lock;
 use tempfile::TempDir;
 
 use super::{Node, NodeBuilder, StartError};
 use crate::io::net::listener::{BindAddr, BoundSocket};
-use crate::io::sys::threads::lock;
 
 /// The size of a temporary node's log segments, of which it preallocates three. Many tests may share a small `TMPDIR`.
 const SEGMENT_BYTES: u64 = 1 << 20;

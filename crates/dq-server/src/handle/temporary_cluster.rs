@@ -5,6 +5,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use dq_client::{Error, ErrorKind, Member, Result, Role};
+use dq_os::lock;
 use tempfile::TempDir;
 
 use super::temporary::{any_port, directory};
@@ -12,7 +13,6 @@ use super::{Node, NodeBuilder, StartError};
 use crate::config::RoleTargets;
 use crate::io::mailbox::Mail;
 use crate::io::net::listener::BoundSocket;
-use crate::io::sys::threads::lock;
 
 /// How long a cluster gets to form, or to elect a leader. Both take milliseconds, unless the machine is overloaded.
 const TIMEOUT: Duration = Duration::from_secs(60);

@@ -5,6 +5,8 @@ use std::sync::{Arc, Mutex};
 
 use crossbeam_channel::{Receiver, Sender, bounded, unbounded};
 use dq_client::pipe::NodeEnd;
+use dq_os::fork::Owner;
+use dq_os::lock;
 use dq_raft::DiskError;
 use dq_raft::log::identity::ClusterId;
 use dq_wire::HostReport;
@@ -12,7 +14,6 @@ use mio::Waker;
 
 use super::net::dial::Link;
 use super::net::tls::Admitted;
-use super::sys::threads::lock;
 use crate::exec::Finished;
 use crate::metrics::{Metrics, SlowStatement};
 use crate::node::databases::apply::Databases;
@@ -96,7 +97,7 @@ struct LoopWaker {
     waker: Mutex<Option<Waker>>,
     is_waiting: AtomicBool,
     /// The process in which the loop runs.
-    process: u32,
+    process: Owner,
 }
 
 impl LoopWaker {
@@ -152,7 +153,7 @@ impl Mailbox {
         let waker = Arc::new(LoopWaker {
             waker: Mutex::new(Some(waker)),
             is_waiting: AtomicBool::new(false),
-            process: dq_vfs::process_id(),
+            process: Owner::this_process(),
         });
         (Mailbox { sender, waker }, receiver)
     }
@@ -197,7 +198,7 @@ impl<M> Mailbox<M> {
 
     /// Sends mail, and returns whether the loop is still running. In a forked child, it is not.
     pub(crate) fn deliver(&self, mail: M) -> bool {
-        let is_there = self.waker.process == dq_vfs::process_id() && self.sender.send(mail).is_ok();
+        let is_there = self.waker.process.forked_from().is_none() && self.sender.send(mail).is_ok();
         if is_there && let Err(error) = self.waker.wake() {
             log::error!("cannot wake the event loop: {error}");
         }

@@ -8,11 +8,12 @@ use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use dq_os::lock;
 use mio::net::TcpListener;
 use mio::{Events, Interest, Poll, Token, Waker};
 use socket2::SockRef;
 
-use crate::io::sys::threads::{lock, named_thread};
+use crate::io::sys::threads::named_thread;
 
 /// How long a client may take to send its request, and how long a write may block.
 const TIMEOUT: Duration = Duration::from_secs(2);

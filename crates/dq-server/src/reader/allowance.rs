@@ -7,7 +7,7 @@ use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use std::sync::Mutex;
 
-use crate::io::sys::threads::lock;
+use dq_os::lock;
 
 /// Watches may use 1/`SHARE` of the machine's CPUs.
 const SHARE: u64 = 4;

@@ -2,9 +2,8 @@
 
 use std::sync::{Arc, Mutex};
 
+use dq_os::lock;
 use dq_vfs::InterruptHandle;
-
-use crate::io::sys::threads::lock;
 
 /// Cancels the running and future queries of the [readers](super::Reader::interrupter) that it is attached to.
 #[derive(Debug, Clone, Default)]

@@ -11,12 +11,12 @@ use std::thread;
 use std::time::Duration;
 
 use dq_client::Result;
+use dq_os::lock;
 use tokio::sync::oneshot;
 use tokio::task::AbortHandle;
 
 use super::Reader;
 use super::interrupter::CancelOnDrop;
-use crate::io::sys::threads::lock;
 
 /// How long an uncollected result is kept. It goes stale meanwhile, and pins a version of the database.
 const KEPT: Duration = Duration::from_secs(10);

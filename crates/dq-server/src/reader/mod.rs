@@ -28,6 +28,7 @@ use dq_client::{
     Column, Config, ErrorKind, FromRow, NodeStore, Params, Pool, PoolGroup, Result, Roster, Row,
     local,
 };
+use dq_os::lock;
 
 pub use changes::Changes;
 #[cfg(feature = "tokio")]
@@ -46,7 +47,6 @@ use threads::warm_up;
 pub use watch::Watch;
 
 use crate::handle::open_file_limit;
-use crate::io::sys::threads::lock;
 
 mod allowance;
 mod changes;

@@ -5,10 +5,11 @@ use std::time::Duration;
 
 use crossbeam_channel::RecvTimeoutError;
 use dq_client::{Identity, LocalNode, Member, PoolGroup, Result, Role};
+use dq_os::lock;
 
 use super::mail::ReaderMail;
 use super::shared::Shared;
-use crate::io::sys::threads::{lock, named_thread};
+use crate::io::sys::threads::named_thread;
 
 /// How often idle connections are checked within their timeout.
 const SWEEPS: u32 = 4;

@@ -10,13 +10,14 @@ use atomic_waker::AtomicWaker;
 use bytes::Bytes;
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use dq_client::{Member, Role};
+use dq_os::push_live;
 use dq_raft::Driver;
 use dq_raft::log::identity::ClusterId;
 use dq_vfs::Version;
 
 use super::invalidation::{Bell, Confirmation, WatchId, Watched, Watches};
 use super::pools::ClusterView;
-use super::shared::{Database, PinState, ReaderPin, Shared, WatchCounts, push_live};
+use super::shared::{Database, PinState, ReaderPin, Shared, WatchCounts};
 use crate::io::sys::clock::now_micros;
 use crate::node::Replica;
 use crate::node::request::read_confirmation::{NoReadIndex, ReadId};

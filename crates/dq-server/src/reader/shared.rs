@@ -20,6 +20,7 @@ use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use dq_client::gate::Gate;
 use dq_client::pages::OwnNode;
 use dq_client::{Error, ErrorKind, Result};
+use dq_os::{lock, push_live};
 use dq_raft::ReadMode;
 use dq_vfs::{InterruptHandle, Version, Vfs};
 
@@ -34,7 +35,6 @@ use super::threads::ReadThreads;
 use crate::config::Settings;
 use crate::io::mailbox::{Mail, Mailbox};
 use crate::io::sys::clock::now_micros;
-use crate::io::sys::threads::lock;
 use crate::node::request::read_confirmation::{NoReadIndex, PROGRAM_READS, ReadId};
 use crate::node::sessions::stats::log_slow_statement;
 
@@ -195,7 +195,7 @@ impl Shared {
                 from: Duration::from_millis(ms),
                 node: node.clone(),
             }),
-            gate: Arc::new(Gate::of_process(dq_vfs::process_id)),
+            gate: Arc::new(Gate::of_this_process()),
             woken_by_stop: Mutex::default(),
             next_read: AtomicU64::new(PROGRAM_READS),
             memory: AtomicUsize::new(0),
@@ -426,16 +426,6 @@ impl Shared {
     pub(crate) fn next_read(&self) -> ReadId {
         self.next_read.fetch_add(1, Ordering::Relaxed)
     }
-}
-
-/// Appends to a list whose elements can expire silently. Expired ones are removed before the list reallocates, in
-/// amortised constant time.
-pub(crate) fn push_live<T>(list: &mut Vec<T>, new: T, is_live: impl FnMut(&T) -> bool) {
-    if list.len() == list.capacity() {
-        list.retain(is_live);
-        list.reserve(list.len());
-    }
-    list.push(new);
 }
 
 /// A pending read confirmation. Dropping it cancels the request.

@@ -20,12 +20,13 @@ use std::time::{Duration, Instant};
 use std::{fmt, io, thread};
 
 use dq_client::{Error, ErrorKind, Result};
+use dq_os::lock;
 use hashlink::LinkedHashMap;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::io::sys::threads::{lock, named_thread};
+use crate::io::sys::threads::named_thread;
 
 /// A thread exits after this time without work.
 const KEEP_ALIVE: Duration = Duration::from_secs(10);

@@ -13,10 +13,11 @@ mod vfs;
 use crate::names::{Directory, Names};
 use crate::{Error, Provider, codes};
 use abi::Api;
+use dq_os::lock;
 use std::ffi::{CString, c_int, c_void};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use vfs::Vfs;
 
 /// Every VFS that was registered. They are never freed, since connections may be using them.
@@ -119,10 +120,6 @@ fn install(
         None => registered.push(Vfs::register(api, base, name, names, provider)?),
     }
     Ok(())
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Runs a callback, and turns a panic into an error with the given code.

@@ -3,8 +3,9 @@
 //! The VFS depends on the order of SQLite's calls, which is not a stable interface. An application may load
 //! it into a SQLite that is newer than any it was tested with, so it tries that copy first.
 
+use dq_os::lock;
+
 use super::abi::{self, Api, Db, Statement, Text};
-use super::lock;
 use super::stepping::is_stepping;
 use super::vfs::{Base, Vfs};
 use crate::names::Names;

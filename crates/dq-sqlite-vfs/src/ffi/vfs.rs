@@ -3,8 +3,10 @@
 //! SQLite calls each method with a VFS that this module registered, and with pointers that are valid
 //! as `sqlite3_vfs` documents.
 
+use dq_os::lock;
+
 use super::abi::{self, Api, RawFile, RawVfs, Text};
-use super::{catch, connection, file, lock, uri};
+use super::{catch, connection, file, uri};
 use crate::codes::{self, OK};
 use crate::database::{Database, Locking};
 use crate::names::Names;

@@ -7,9 +7,9 @@ use std::path::Path;
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
-use dq_client::memory;
 use dq_client::pages::Content;
-use dq_client::spill::{Block, Home, Spill};
+use dq_os::memory;
+use dq_os::spill::{Block, Home, Spill};
 
 use crate::source::convert;
 use crate::{Error, PAGE_SIZE, codes};

@@ -9,9 +9,9 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use dq_client::pages::{OwnNode, PageClient};
+use dq_os::lock;
 use dq_server::reader::pages::PageReader;
 
-use crate::mutex::lock;
 use crate::writers::Writers;
 use crate::{Error, Options, Reads};
 

@@ -11,14 +11,16 @@
 //! Files are never synced, since none outlives its connection.
 
 use std::cell::Cell;
-use std::fs::{File, OpenOptions};
+use std::fs::File;
 use std::io;
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::pages::os::{check_writeback, file_system_space, file_system_space_at};
+use dq_os::disk::Space;
+
+use crate::pages::os::check_writeback;
 
 /// In-memory files are stored in chunks of this size, so that growing a file never copies it.
 const CHUNK: usize = 64 * 1024;
@@ -72,7 +74,7 @@ impl TempStore {
             return true;
         };
         let wanted = self.free_min.saturating_add(bytes);
-        file_system_space_at(directory).is_ok_and(|(_, left)| left >= wanted)
+        Space::at(directory).is_ok_and(|space| space.free >= wanted)
     }
 
     fn reserve(&self, bytes: u64) -> bool {
@@ -88,22 +90,10 @@ impl TempStore {
         self.in_memory.fetch_sub(bytes, Ordering::Relaxed);
     }
 
-    /// Creates a file and unlinks it.
     fn create(&self) -> io::Result<File> {
-        static NEXT: AtomicU64 = AtomicU64::new(0);
         let directory = self.directory.as_ref().ok_or(io::ErrorKind::StorageFull)?;
-        let number = NEXT.fetch_add(1, Ordering::Relaxed);
-        // If the process dies before the unlink, the next start removes files with this prefix.
-        let path = directory.join(format!("tmp-sql-{}-{number}", std::process::id()));
-        let mut options = OpenOptions::new();
-        let file = options
-            .mode(0o600)
-            .read(true)
-            .write(true)
-            .create_new(true)
-            .open(&path)?;
-        std::fs::remove_file(&path)?;
-        Ok(file)
+        // The next start removes files with this prefix.
+        dq_os::file::nameless(directory, "tmp-sql-")
     }
 }
 
@@ -314,7 +304,7 @@ fn write_chunks(
 
 /// Returns an error unless unprivileged processes have `bytes` of free space on the file system.
 fn check_space(file: &File, bytes: u64) -> io::Result<()> {
-    let (_, left) = file_system_space(file)?;
+    let left = Space::of(file)?.free;
     if left >= bytes {
         Ok(())
     } else {

@@ -1,7 +1,7 @@
 //! The memory regions of a connection's private WAL-index.
 
 use std::ptr::NonNull;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
 pub(crate) use dq_wire::wal::index::{HEADER_SIZE, REGION_SIZE, checkpointed, summary};
 
@@ -98,7 +98,7 @@ impl Drop for Region {
 fn spare() -> MutexGuard<'static, Vec<Region>> {
     static SPARE: Mutex<Vec<Region>> = Mutex::new(Vec::new());
     // Each change is a single step, so a panic leaves a valid list.
-    SPARE.lock().unwrap_or_else(PoisonError::into_inner)
+    dq_os::lock(&SPARE)
 }
 
 #[cfg(test)]

@@ -12,7 +12,6 @@
 //! the process, so a transaction is never partially applied.
 
 pub(crate) mod alloc;
-pub(crate) mod fork;
 pub(crate) mod main_file;
 pub(crate) mod process;
 pub(crate) mod temp_file;

@@ -10,7 +10,7 @@
 use std::cell::RefCell;
 use std::ffi::{c_char, c_int, c_void};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Mutex, MutexGuard, OnceLock};
 
 use libsqlite3_sys as sqlite;
 
@@ -73,7 +73,7 @@ pub(crate) fn serial() -> Option<MutexGuard<'static, ()>> {
         return None;
     }
     // The lock guards SQLite's own state, which a panic in Rust code does not change.
-    Some(SERIAL.lock().unwrap_or_else(PoisonError::into_inner))
+    Some(dq_os::lock(&SERIAL))
 }
 
 /// Initialises the process's SQLite, once. Returns whether URI names are off.

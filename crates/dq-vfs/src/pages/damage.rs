@@ -4,7 +4,7 @@
 //! matches the page's hash. If that takes long, it gives up on the page: it keeps trying, but readers no longer wait.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 use std::{fmt, io};
 
@@ -85,7 +85,7 @@ impl State {
 
 impl Damages {
     pub(crate) fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        dq_os::lock(&self.state)
     }
 
     /// Changes the state, and wakes the readers.

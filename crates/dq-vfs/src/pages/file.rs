@@ -21,7 +21,7 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::ptr::{self, NonNull};
 use std::sync::atomic::{AtomicBool, AtomicPtr, AtomicU8, AtomicU32, AtomicUsize, Ordering, fence};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use dq_wire::disk::names::DAMAGE_FILE;
 
@@ -342,7 +342,7 @@ impl PageFile {
 
     fn space(&self) -> MutexGuard<'_, Space> {
         // The counts say which slots are free, so a panic leaves nothing here that could cause a wrong write.
-        self.0.space.lock().unwrap_or_else(PoisonError::into_inner)
+        dq_os::lock(&self.0.space)
     }
 
     fn writable_space(&self) -> io::Result<MutexGuard<'_, Space>> {

@@ -1,11 +1,9 @@
 //! The system calls that map, size and check the files that hold pages: the spill file, page files and temporary files.
 
-use std::ffi::CString;
 use std::fs::File;
 use std::io;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::FileExt;
-use std::path::Path;
 
 /// The size of a mapping is a multiple of this, and therefore of any kernel's page size.
 pub(super) const SIZE_STEP: usize = 1 << 20;
@@ -105,36 +103,6 @@ pub(super) fn drop_folio(file: &File, offset: u64) {
 
 #[cfg(not(target_os = "linux"))]
 pub(super) fn drop_folio(_: &File, _: u64) {}
-
-/// Returns the total size of the file system that holds `file`, and the space available to unprivileged processes, in
-/// bytes.
-pub(crate) fn file_system_space(file: &File) -> io::Result<(u64, u64)> {
-    // SAFETY: the descriptor is open, and `found` is valid for a write.
-    space(|found| unsafe { libc::fstatvfs(file.as_raw_fd(), found) })
-}
-
-/// Like [`file_system_space`], but needs no file descriptor, of which the process may have run out.
-pub(crate) fn file_system_space_at(path: &Path) -> io::Result<(u64, u64)> {
-    let path = CString::new(path.as_os_str().as_encoded_bytes())?;
-    // SAFETY: the path is NUL-terminated, and `found` is valid for a write.
-    space(|found| unsafe { libc::statvfs(path.as_ptr(), found) })
-}
-
-fn space(stat: impl FnOnce(&mut libc::statvfs) -> libc::c_int) -> io::Result<(u64, u64)> {
-    /// The types of the block counts vary between platforms.
-    fn bytes(blocks: impl Into<u64>, size: impl Into<u64>) -> u64 {
-        blocks.into().saturating_mul(size.into())
-    }
-    // SAFETY: all fields are integers, for which zero is valid.
-    let mut found: libc::statvfs = unsafe { std::mem::zeroed() };
-    match stat(&mut found) {
-        0 => Ok((
-            bytes(found.f_blocks, found.f_frsize),
-            bytes(found.f_bavail, found.f_frsize),
-        )),
-        _ => Err(io::Error::last_os_error()),
-    }
-}
 
 /// Preallocates disk blocks for an unwritten range of a file, even on file systems without `fallocate`.
 #[cfg(not(target_os = "macos"))]

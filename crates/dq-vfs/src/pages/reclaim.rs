@@ -21,6 +21,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use dq_os::fork::Owner;
+
 /// How long the thread waits for more garbage before it exits.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -30,7 +32,7 @@ const STACK_BYTES: usize = 8 << 20;
 static IN_BACKGROUND: AtomicBool = AtomicBool::new(false);
 static QUEUE: Mutex<Queue> = Mutex::new(Queue {
     garbage: VecDeque::new(),
-    thread_pid: None,
+    running_in: None,
 });
 static ARRIVED: Condvar = Condvar::new();
 
@@ -40,9 +42,8 @@ thread_local! {
 
 struct Queue {
     garbage: VecDeque<Box<dyn Send>>,
-    /// The ID of the process in which the thread is running or starting. A forked child inherits the queue but not the
-    /// thread.
-    thread_pid: Option<u32>,
+    /// The process in which the thread is running or starting. A forked child inherits the queue but not the thread.
+    running_in: Option<Owner>,
 }
 
 /// Makes this process free large databases, versions and transactions on a background thread, which is started on
@@ -58,14 +59,13 @@ pub(crate) fn free(garbage: impl Send + 'static) {
     }
     let mut queue = queue();
     queue.garbage.push_back(Box::new(garbage));
-    let process = std::process::id();
-    if queue.thread_pid == Some(process) {
+    if (queue.running_in.as_ref()).is_some_and(|it| it.forked_from().is_none()) {
         return ARRIVED.notify_one();
     }
     let thread = std::thread::Builder::new().name("dq-free".to_owned());
     let spawned = thread.stack_size(STACK_BYTES).spawn(run);
-    queue.thread_pid = spawned.is_ok().then_some(process);
-    if queue.thread_pid.is_none() {
+    queue.running_in = spawned.is_ok().then(Owner::this_process);
+    if queue.running_in.is_none() {
         let garbage = std::mem::take(&mut queue.garbage);
         drop(queue);
         drop(garbage);
@@ -88,7 +88,7 @@ fn run() {
         let (mut queue, _) = waited.unwrap_or_else(PoisonError::into_inner);
         let Some(garbage) = queue.garbage.pop_front() else {
             // Still under the lock, so that no garbage can be queued for a thread that is exiting.
-            queue.thread_pid = None;
+            queue.running_in = None;
             return std::mem::forget(guard);
         };
         drop(queue);
@@ -101,11 +101,11 @@ struct PanicGuard;
 
 impl Drop for PanicGuard {
     fn drop(&mut self) {
-        queue().thread_pid = None;
+        queue().running_in = None;
     }
 }
 
 fn queue() -> MutexGuard<'static, Queue> {
     // Each change is a single step, so a panic leaves a valid queue.
-    QUEUE.lock().unwrap_or_else(PoisonError::into_inner)
+    dq_os::lock(&QUEUE)
 }

@@ -5,20 +5,20 @@
 //! systems such as ZFS, FUSE and overlayfs refuse that too. There, a page counts as resident if the process has it in its
 //! page table, so a cached one is taken to be on the disk until it has been used.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::ptr::NonNull;
 use std::sync::OnceLock;
+
+use dq_os::task::Status;
 
 use super::mmap::{kernel_page_size, kernel_page_start};
 
 thread_local! {
     /// A filter belongs to a thread, and an application may install one after it has started the node.
     static IS_FILTERED: bool = cfg!(target_os = "linux") && {
-        let status = fs::read("/proc/thread-self/status").unwrap_or_default();
-        let status = String::from_utf8_lossy(&status);
-        let mode = status.lines().find_map(|line| line.strip_prefix("Seccomp:"));
-        mode.map_or(status.is_empty(), |mode| mode.trim() != "0")
+        let is_filtered = |status: Status| status.field("Seccomp").is_some_and(|mode| mode != "0");
+        Status::of("thread-self").map_or(true, is_filtered)
     };
 }
 

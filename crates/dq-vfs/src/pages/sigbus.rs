@@ -11,7 +11,7 @@
 use std::collections::BTreeMap;
 use std::ffi::{CString, c_int, c_void};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, OnceLock, PoisonError, TryLockError};
+use std::sync::{Mutex, OnceLock, TryLockError};
 use std::{io, mem, ptr};
 
 use super::spill;
@@ -32,12 +32,12 @@ pub(super) fn watch(base: usize, size: usize, path: &Path, marker: Option<&Path>
         path: path.to_owned(),
         marker: marker.and_then(|it| CString::new(it.as_os_str().as_encoded_bytes()).ok()),
     };
-    let mut all = WATCHED.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut all = dq_os::lock(&WATCHED);
     all.insert(base, watched);
 }
 
 pub(super) fn forget(base: usize) {
-    let mut all = WATCHED.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut all = dq_os::lock(&WATCHED);
     all.remove(&base);
 }
 
@@ -127,7 +127,7 @@ static DISPLACED: [OnceLock<libc::sigaction>; 4] = [const { OnceLock::new() }; 4
 /// stays behind.
 pub(crate) fn install_handler() -> io::Result<()> {
     static INSTALLING: Mutex<()> = Mutex::new(());
-    let _alone = INSTALLING.lock().unwrap_or_else(PoisonError::into_inner);
+    let _alone = dq_os::lock(&INSTALLING);
     // SAFETY: all fields are integers or optional function pointers, for which zero is valid.
     let mut action: libc::sigaction = unsafe { mem::zeroed() };
     // SAFETY: `action` is valid for a write.

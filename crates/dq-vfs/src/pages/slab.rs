@@ -33,7 +33,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::ptr::NonNull;
 use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
 use super::mmap::{kernel_page_size, kernel_page_start};
 use super::spill::{self, SpillFile};
@@ -258,7 +258,7 @@ pub(crate) unsafe fn count<'a>(page: NonNull<u8>) -> &'a AtomicU32 {
 
 fn pool() -> MutexGuard<'static, Pool> {
     // No function of the pool panics after a partial change, so a poisoned lock guards a valid pool.
-    POOL.lock().unwrap_or_else(PoisonError::into_inner)
+    dq_os::lock(&POOL)
 }
 
 /// A bitmap of the cold pages in one slab.

@@ -23,7 +23,7 @@
 //! - At most one empty slab has disk blocks, apart from those whose blocks are being freed.
 //! - A process has one spill file, and its mapping never moves, so page addresses can be looked up without a lock.
 //!
-//! Each page has a checksum in memory, which is [verified](verify) whenever the page is read; [`dq_spill`] says why. A
+//! Each page has a checksum in memory, which is [verified](verify) whenever the page is read; [`dq_os::file`] says why. A
 //! mismatch or a read error ends the process. The file holds nothing durable, so the next start rebuilds the page from the
 //! snapshot and the log. A failed writeback would be found in the same way, but [`check_writeback`] reports it sooner, and
 //! with its cause.
@@ -41,11 +41,11 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use dq_spill::{Checksum, NamelessFile};
+use dq_os::disk::Space;
+use dq_os::file::{Checksum, NamelessFile};
 
 use super::os::{
-    self, allocate_blocks, check_writeback, file_system_space, map, map_up_to, punch_hole,
-    size_max, unmap,
+    self, allocate_blocks, check_writeback, map, map_up_to, punch_hole, size_max, unmap,
 };
 use super::{PAGE_SIZE, sigbus, slab};
 
@@ -317,7 +317,7 @@ const ALL_FREE: [u64; SLAB_PAGES / 64] = [u64::MAX; SLAB_PAGES / 64];
 
 /// Returns the size to map: that of the file system, up to [`size_max`].
 fn mapping_size(file: &File) -> io::Result<usize> {
-    let (size, _) = file_system_space(file)?;
+    let size = Space::of(file)?.size;
     match (size as usize).min(size_max()?) / SLAB_SIZE {
         0 | 1 => Err(io::ErrorKind::StorageFull.into()),
         slabs => Ok(slabs * SLAB_SIZE),

@@ -5,7 +5,7 @@ use crate::PageNo;
 /// Returns the hash, without the exception that [`Version::hash_of`](super::Version::hash_of) makes for a page of zeros.
 #[inline]
 pub(super) fn xxh3(page_no: PageNo, content: &[u8]) -> u64 {
-    dq_spill::hash::xxh3(page_no.0.into(), content)
+    dq_os::hash::xxh3(page_no.0.into(), content)
 }
 
 #[cfg(test)]

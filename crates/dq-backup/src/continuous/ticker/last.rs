@@ -4,13 +4,15 @@
 
 use std::time::{Duration, Instant};
 
+use dq_os::lock;
+
 use super::{Active, CONFIRMED_FOR, Take, Ticker};
+use crate::Result;
 use crate::continuous::history::History;
 use crate::continuous::runs::Runs;
 use crate::continuous::tick::{self, Before, Keys};
 use crate::continuous::{Position, Time, resume};
 use crate::scheduled::{Sample, check_encryption};
-use crate::{Result, lock};
 
 /// The pause between two looks at the store.
 const PAUSE: Duration = Duration::from_millis(200);

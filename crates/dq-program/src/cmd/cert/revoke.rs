@@ -5,6 +5,7 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use dq_os::file::Replacement;
 use dq_tls::Revocations;
 use jiff::Timestamp;
 use rcgen::{
@@ -128,20 +129,11 @@ fn without_own_lists(mut text: &str) -> String {
 fn replace(path: &Path, text: &str, check: impl FnOnce(&Path) -> Result<()>) -> Result<()> {
     // A link may lead to the file that a node reads.
     let path = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
-    let mut new = path.clone().into_os_string();
-    new.push(".new");
-    let new = PathBuf::from(new);
-    let written = File::create(&new).and_then(|mut file| {
-        if let Ok(old) = fs::metadata(&path) {
-            file.set_permissions(old.permissions())?;
-        }
-        file.write_all(text.as_bytes())?;
-        file.sync_all()
-    });
-    let checked = written
-        .map_err(|error| at(&new, &error).into())
-        .and_then(|()| check(&new));
-    let replaced =
-        checked.and_then(|()| Ok(fs::rename(&new, &path).map_err(|error| at(&path, &error))?));
-    replaced.inspect_err(|_| _ = fs::remove_file(&new))
+    let failed = |error| at(&path, &error);
+    let new = Replacement::write(&path, text.as_bytes(), 0o666).map_err(failed)?;
+    if let Ok(old) = fs::metadata(&path) {
+        fs::set_permissions(new.path(), old.permissions()).map_err(failed)?;
+    }
+    check(new.path())?;
+    Ok(new.commit().map_err(failed)?)
 }

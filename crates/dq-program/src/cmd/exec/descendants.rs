@@ -4,6 +4,7 @@ use std::fs;
 use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
 
+use dq_os::task::Status;
 use nix::libc;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -40,14 +41,7 @@ pub(super) fn reap(mut exited: impl FnMut(Pid, ExitStatus)) -> bool {
 
 /// Returns whether a thread belongs to a process below this one.
 pub(super) fn is_descendant(thread: u32) -> bool {
-    // Unlike `stat`, this file can be read while the process waits for the mount within `execve`.
-    let parent = |id: &u32| {
-        let status = fs::read(format!("/proc/{id}/status")).ok()?;
-        let status = String::from_utf8_lossy(&status);
-        status
-            .lines()
-            .find_map(|line| line.strip_prefix("PPid:")?.trim().parse().ok())
-    };
+    let parent = |id: &u32| Status::of(id).ok()?.parent();
     std::iter::successors(parent(&thread), parent).any(|id| id == std::process::id())
 }
 
@@ -102,14 +96,11 @@ fn tasks(directory: &str) -> impl Iterator<Item = Task> + use<> {
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
     entries.filter_map(|entry| {
         let id = entry.file_name().to_str()?.parse().ok()?;
-        let stat = fs::read(entry.path().join("stat")).ok()?;
-        // The name, in parentheses, may contain anything. The state and the parent follow.
-        let fields = str::from_utf8(stat.rsplit(|byte| *byte == b')').next()?).ok()?;
-        let mut fields = fields.split_whitespace();
+        let status = Status::of(id).ok()?;
         Some(Task {
             id,
-            is_stopped: fields.next()? == "T",
-            parent: fields.next()?.parse().ok()?,
+            is_stopped: status.state()? == 'T',
+            parent: status.parent()?.cast_signed(),
         })
     })
 }

@@ -17,7 +17,6 @@ use dq_wire::codes::{ERROR, FULL};
 pub(super) use dq_wire::lease::DATABASE;
 use dq_wire::lease::{CREATE, Fence};
 use nix::sys::signal::Signal;
-use ring::rand::{SystemRandom, generate};
 
 use super::guard::{Control, now_ms};
 use super::{Exec, TICK};
@@ -91,8 +90,7 @@ impl Candidate {
             let config = config.request_timeout(Some(timeout));
             config.connect_lazy(exec.target.store(), DATABASE)
         };
-        let random = generate(&SystemRandom::new()).map_err(|_| "no random numbers")?;
-        let random = u64::from_le_bytes(random.expose());
+        let random = dq_os::random();
         let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
         Ok(Candidate {
             pool: pool(

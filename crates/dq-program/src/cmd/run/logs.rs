@@ -15,10 +15,11 @@ use std::sync::{Mutex, OnceLock};
 use std::time::SystemTime;
 
 use clap::ValueEnum;
+use dq_os::lock;
 use log::{Level, LevelFilter, Log, Metadata, Record};
 use serde::Serialize;
 
-use crate::{json, lock};
+use crate::json;
 
 /// Number of events kept.
 const EVENTS_MAX: usize = 200;

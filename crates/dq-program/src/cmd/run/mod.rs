@@ -379,7 +379,7 @@ fn reload(tls: Option<&TlsConfig>) {
 
 /// States the memory that the node has found, which in a container should be the container's limit.
 fn log_memory(id: u64, configured: Option<u64>) {
-    if let Some(allowed) = dq_client::memory::allowed(Path::new("/")) {
+    if let Some(allowed) = dq_os::memory::allowed(Path::new("/")) {
         let pages = configured.unwrap_or_else(dq_server::internals::page_memory::default_limit);
         let (allowed, pages) = (allowed >> 20, pages >> 20);
         log::info!(

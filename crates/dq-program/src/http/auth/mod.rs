@@ -21,6 +21,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use dq_client::{Config, Right, Rights};
+use dq_os::lock;
 use dq_server::{Meter, Peer, TlsConfig};
 use hyper::header::{AUTHORIZATION, HeaderValue, RETRY_AFTER, WWW_AUTHENTICATE};
 use hyper::{HeaderMap, StatusCode};
@@ -35,7 +36,6 @@ pub(crate) use self::users::{COSTS, PASSWORD_MAX, fits_bcrypt};
 use self::users::{User, Users};
 use super::client::Client;
 use super::response::Failure;
-use crate::lock;
 
 const CHALLENGE: HeaderValue = HeaderValue::from_static("Basic realm=\"dq\", charset=\"UTF-8\"");
 

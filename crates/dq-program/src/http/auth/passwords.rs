@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_PAD_INDIFFERENT;
+use dq_os::lock;
 use hyper::header::HeaderValue;
 use ring::hmac::{self, HMAC_SHA256, Key};
 use ring::rand::SystemRandom;
@@ -19,7 +20,6 @@ use tokio::task::spawn_blocking;
 use super::rate::RateLimit;
 use super::users::{User, Users, fits_bcrypt};
 use crate::http::quota::FairSemaphore;
-use crate::lock;
 
 /// Failed attempts that an address may make at once, for one user name and for all together.
 const FAILURES_PER_NAME: u32 = 10;

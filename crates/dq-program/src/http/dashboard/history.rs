@@ -5,9 +5,8 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use dq_client::RequestReport;
+use dq_os::lock;
 use dq_server::metrics::BOUNDS_US;
-
-use crate::lock;
 
 /// Time between two samples.
 pub(crate) const INTERVAL: Duration = Duration::from_secs(10);

@@ -9,13 +9,13 @@ use std::sync::{Arc, Mutex};
 
 use dq_client::batch::{self, Encoded};
 use dq_client::{Attempts, Config, Error, ErrorKind, Pool, PoolGroup, Result, RetryOn};
+use dq_os::lock;
 use dq_wire::batch::{NO_LEADER, Options};
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::fallback;
 use crate::http::auth::{Access, Level};
 use crate::http::quota::FairSemaphore;
-use crate::lock;
 
 /// The number of requests that may write and run at once. Others wait.
 pub(super) const REQUESTS_MAX: usize = 256;

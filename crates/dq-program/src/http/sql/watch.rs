@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use dq_client::{Error, ErrorKind, ValueRef};
+use dq_os::lock;
 use dq_server::{Interrupter, Reader, Watch};
 use dq_wire::batch::too_large;
 use http_body_util::Either;
@@ -29,7 +30,6 @@ use crate::http::parameters::Parameters;
 use crate::http::quota::{FairSemaphore, Quota};
 use crate::http::response::{Failure, HttpResponse, RESPONSE_MAX, with_content};
 use crate::http::stream::{Stream, StreamWriter};
-use crate::lock;
 
 /// Maximum streams being opened at once. After a restart, all browsers reconnect together.
 pub(super) const OPENING_MAX: usize = 4;

@@ -10,6 +10,7 @@ use std::io::{self, Write};
 
 use clap::ValueEnum;
 use dq_client::{Column, Rows, ValueRef};
+use dq_os::lock;
 use unicode_width::UnicodeWidthStr;
 
 use self::grid::{BOX, COLUMN, Grid, MARKDOWN, TABLE, Width};
@@ -17,7 +18,6 @@ use self::plan::Step;
 use self::sink::Sink;
 use super::ShellError;
 use super::connection::{Activity, SharedInterrupt};
-use crate::lock;
 use crate::sql::format::{plain, quoted, shown, visible};
 use crate::sql::literal;
 

@@ -2,10 +2,9 @@
 
 use std::sync::Mutex;
 
+use dq_os::lock;
 use dq_raft::FsDisk;
 use dq_raft::disk::Disk;
-
-use crate::io::sys::threads::lock;
 
 const FILE: &str = "dq-erasing";
 

@@ -17,6 +17,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use crossbeam_channel::bounded;
+use dq_os::lock;
 use dq_raft::log::recover::read_snapshot_meta;
 use dq_raft::{FsDisk, LogReader};
 
@@ -27,7 +28,7 @@ use super::uncached::Uncached;
 use crate::io::mailbox::Mailbox;
 use crate::io::sys::clock::now_ms;
 use crate::io::sys::host::Host;
-use crate::io::sys::threads::{self, lock};
+use crate::io::sys::threads::{self};
 use crate::node::Input;
 use crate::repair::scrub::FileSchedule;
 

@@ -2,8 +2,9 @@
 
 use std::sync::{Mutex, OnceLock};
 
+use dq_os::lock;
+
 use super::LoopResult;
-use crate::io::sys::threads::lock;
 
 /// The end of an event loop. Any number of threads and tasks can wait for it.
 #[derive(Debug, Default)]

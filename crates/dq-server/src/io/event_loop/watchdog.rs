@@ -18,13 +18,14 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 use std::{io, mem};
 
+use dq_os::lock;
 use dq_vfs::Notice;
 
 use super::{EventLoop, Exit, LoopError};
 use crate::exec::{self, Finished, Job};
 use crate::io::mailbox::{Mail, Mailbox};
 use crate::io::pool::WorkGuard;
-use crate::io::sys::threads::{lock, named_thread};
+use crate::io::sys::threads::named_thread;
 use crate::node::sessions::connection::ConnId;
 
 /// The watchdog's check interval. A stuck statement blocks the event loop for one to two intervals.

@@ -7,8 +7,8 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use dq_client::signals::{Uninterrupted, repeat_interrupted};
 use dq_client::{Names, OldAddresses};
+use dq_os::signals::{Uninterrupted, repeat_interrupted};
 use dq_raft::log::identity::ClusterId;
 use dq_tls::{Connection, Session, TlsConfig};
 use dq_wire::header::PROTOCOL_V1;

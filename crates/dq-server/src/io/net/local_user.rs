@@ -7,9 +7,8 @@ use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
+use dq_os::lock;
 use dq_wire::Response;
-
-use crate::io::sys::threads::lock;
 
 const REFUSAL: &str = "this node has no secret, so it admits only its own user and root";
 

@@ -13,10 +13,11 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded, unbounded};
+use dq_os::lock;
 use dq_vfs::{InterruptHandle, Notice};
 
 use super::mailbox::{Mail, Mailbox};
-use super::sys::threads::{self, lock};
+use super::sys::threads::{self};
 use crate::exec::{self, Finished, Job, Outcome};
 use crate::node::sessions::connection::ConnId;
 use priority::{Priority, Thread};

@@ -6,9 +6,8 @@
 use std::cell::OnceCell;
 use std::sync::{Arc, Mutex};
 
+use dq_os::lock;
 use rustix::process::{Pid, getpriority_process, setpriority_process};
-
-use crate::io::sys::threads::lock;
 
 /// A nice value, relative to that of the process.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]

@@ -37,9 +37,3 @@ pub fn wall_nanos() -> u64 {
         .unwrap_or_default();
     u64::try_from(since.as_nanos()).unwrap_or(u64::MAX)
 }
-
-/// Returns a random seed that differs between starts and between nodes.
-pub fn seed() -> u64 {
-    use std::hash::{BuildHasher, RandomState};
-    RandomState::new().hash_one(wall_nanos())
-}

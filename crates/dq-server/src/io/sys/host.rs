@@ -1,14 +1,15 @@
 //! Host health information: free disk space, certificate expiry, damaged pages and backups.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use dq_os::disk::Space;
+use dq_os::lock;
 use dq_tls::{Expiry, TlsConfig};
 use dq_wire::disk::names::LOCK_FILE;
 use dq_wire::{BackupSettings, HostReport};
 
-use super::threads::lock;
 use crate::io::net::tls::PlainToken;
 use crate::metrics::{BackupMetrics, unix_seconds};
 
@@ -65,7 +66,7 @@ impl Host {
 
     /// Returns the size and free space of the directory's file system, in bytes.
     pub(crate) fn disk(&self) -> Option<(u64, u64)> {
-        disk_space(&self.dir)
+        Space::at(&self.dir).ok().map(|it| (it.size, it.free))
     }
 
     /// Returns whether the directory has been emptied or removed. Writes to open files still succeed then.
@@ -105,14 +106,6 @@ impl Host {
         report.backup_settings = Some(backups.settings.clone());
         report
     }
-}
-
-/// Returns the size and free space of a directory's file system, in bytes.
-pub(crate) fn disk_space(dir: &Path) -> Option<(u64, u64)> {
-    let system = nix::sys::statvfs::statvfs(dir).ok()?;
-    let block = system.fragment_size() as u64;
-    let (all, free) = (system.blocks() as u64, system.blocks_available() as u64);
-    Some((all.saturating_mul(block), free.saturating_mul(block)))
 }
 
 #[cfg(test)]

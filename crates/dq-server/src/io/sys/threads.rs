@@ -1,7 +1,6 @@
 //! Helpers for spawning a node's threads.
 
 use std::io;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread::{self, Builder, JoinHandle};
 
 use crate::io::mailbox::{Mail, Mailbox};
@@ -50,11 +49,6 @@ pub(crate) fn map<I: Sync, T: Send>(
         let threads = threads.into_iter();
         threads.map(|thread| thread.ok()?.join().ok()?).collect()
     })
-}
-
-/// Locks a mutex, ignoring poisoning.
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 struct Panicking {

@@ -17,6 +17,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 
 use bytes::Bytes;
+use dq_os::disk::Space;
+use dq_os::lock;
 use dq_raft::disk::Disk;
 use dq_raft::log::writer::SnapshotSpace;
 use dq_raft::{DiskError, SnapshotMeta};
@@ -25,8 +27,6 @@ use dq_wire::disk::names::{self, FileName, PAGE_FILE, SnapshotName};
 
 use super::snapshot;
 use crate::config::wants_checkpoint;
-use crate::io::sys::host::disk_space;
-use crate::io::sys::threads::lock;
 use crate::node::databases::apply::Databases;
 pub use verify::{Verdict, Verifier};
 use writer::PageWriter;
@@ -195,8 +195,8 @@ impl<D: Disk> Checkpoints<D> {
     /// A file system that does not know its size reports zero.
     fn lacks_space_for(&self, bytes: u64) -> bool {
         let needed = bytes.saturating_add(bytes.saturating_mul(3).min(HEADROOM_MAX));
-        let space = self.disk.directory().and_then(disk_space);
-        space.is_some_and(|(size, free)| size > 0 && free < needed)
+        let space = self.disk.directory().and_then(|it| Space::at(it).ok());
+        space.is_some_and(|it| it.size > 0 && it.free < needed)
     }
 
     fn page_writer(&self, state: &mut State) -> io::Result<PageWriter<'_, D>> {

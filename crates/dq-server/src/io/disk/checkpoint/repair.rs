@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use crossbeam_channel::{Receiver, Sender, bounded};
+use dq_os::lock;
 use dq_raft::{Driver, FsDisk};
 use dq_vfs::{DamagedSlot, PAGE_SIZE, PageFile, page_list};
 use dq_wire::Configuration;
@@ -25,7 +26,7 @@ use crate::io::peer::page_source::PageSource;
 use crate::io::peer::stream::Peers;
 use crate::io::sys::clock::wall_nanos;
 use crate::io::sys::host::Host;
-use crate::io::sys::threads::{self, lock};
+use crate::io::sys::threads::{self};
 use crate::node::Input;
 use crate::repair::{Action, Observation, Repair, Source};
 

@@ -12,7 +12,6 @@ use dq_wire::disk::names::PAGE_FILE;
 
 use super::Checkpoint;
 use super::invariants::NamedSlots;
-use crate::io::sys::clock;
 
 /// Sync after this many pages (16 MiB), so that the log's small syncs never wait for a whole checkpoint.
 const SYNC_PAGES: usize = (16 << 20) / PAGE_SIZE;
@@ -62,7 +61,7 @@ impl<'a, D: Disk> PageWriter<'a, D> {
         earlier: &BTreeMap<&Bytes, &Version>,
         gives_up: &dyn Fn() -> bool,
     ) -> io::Result<Checkpoint> {
-        let random = [clock::seed(), clock::wall_nanos()].map(u64::to_le_bytes);
+        let random = [dq_os::random(), dq_os::random()].map(u64::to_le_bytes);
         let seal = Version::from_pages(1, [Page::copy_from(random.as_flattened())]);
         let mut checkpoint = Checkpoint {
             file: self.file.clone(),

@@ -1,20 +1,80 @@
-//! Nameless files for data that does not fit into memory: the node's pages, and a client's large transactions.
+//! Temporary files, and the replacement of a file in one step.
 //!
+//! A [`NamelessFile`] holds data that does not fit into memory: the node's pages, or a client's large transactions.
 //! A successful write proves little, because the kernel writes to the disk later. If that fails, the data stays readable
 //! until it is evicted, and then comes back as zeros, as older content, or as an error. The disk may also damage it
 //! afterwards. So every write returns a [`Checksum`], which the owner keeps in memory and verifies whenever it reads.
 
-#![forbid(unsafe_code)]
-
-use std::fs::{self, File, OpenOptions};
+use std::fs::{File, OpenOptions};
+use std::io::{self, Write};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::{io, process};
 
 use nix::sys::resource::{Resource, getrlimit};
+use tempfile::NamedTempFile;
 
-pub mod hash;
+use crate::hash;
+
+/// Creates a file with a new name. Unlike tempfile's own errors, these do not mention that name, which means nothing to a user.
+fn create_in(directory: &Path, prefix: &str, mode: u32) -> io::Result<NamedTempFile> {
+    let mut options = OpenOptions::new();
+    // Others may be able to write to the directory, so this never follows a link.
+    options.read(true).write(true).create_new(true).mode(mode);
+    tempfile::Builder::new()
+        .prefix(prefix)
+        .make_in(directory, |path| options.open(path))
+}
+
+/// Creates a file that only this user can read, and deletes its name. If the process dies meanwhile, it leaves an empty file whose
+/// name begins with `prefix`.
+///
+/// # Errors
+/// The directory is not writable.
+pub fn nameless(directory: &Path, prefix: &str) -> io::Result<File> {
+    let (file, name) = create_in(directory, prefix, 0o600)?.into_parts();
+    match name.close() {
+        // A node that starts in this directory removes such files too.
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        _ => Ok(file),
+    }
+}
+
+/// The new content of a file, which is on the disk but not yet in place. Dropping it leaves the file as it was.
+#[derive(Debug)]
+pub struct Replacement<'a> {
+    new: NamedTempFile,
+    target: &'a Path,
+}
+
+impl<'a> Replacement<'a> {
+    /// Writes the content beside `target`. The umask applies to `mode`.
+    pub fn write(target: &'a Path, content: &[u8], mode: u32) -> io::Result<Replacement<'a>> {
+        let name = target.file_name().unwrap_or_default().display();
+        let new = create_in(parent(target), &format!("{name}-tmp-"), mode)?;
+        new.as_file().write_all(content)?;
+        new.as_file().sync_all()?;
+        Ok(Replacement { new, target })
+    }
+
+    /// Returns where the new content is until the commit.
+    pub fn path(&self) -> &Path {
+        self.new.path()
+    }
+
+    /// Puts the content in place, durably. A reader, or a start after a crash, finds either the old content or the new.
+    pub fn commit(self) -> io::Result<()> {
+        self.new.persist(self.target)?;
+        File::open(parent(self.target))?.sync_all()
+    }
+}
+
+/// Returns the directory that contains a path.
+pub fn parent(path: &Path) -> &Path {
+    let named = path
+        .parent()
+        .filter(|parent| !parent.as_os_str().is_empty());
+    named.unwrap_or(Path::new("."))
+}
 
 /// A file that is deleted when it is closed. The errors of its reads and writes name its directory.
 #[derive(Debug)]
@@ -36,34 +96,17 @@ impl Checksum {
 }
 
 impl NamelessFile {
-    /// Creates a file that only this user can read. If the process dies meanwhile, it leaves an empty file whose name begins
-    /// with `prefix`.
+    /// Creates a [`nameless`] file.
     ///
     /// # Errors
     /// The directory is not writable.
     pub fn create(directory: &Path, prefix: &str) -> io::Result<NamelessFile> {
-        static NEXT: AtomicU64 = AtomicU64::new(0);
         let (size_max, _) = getrlimit(Resource::RLIMIT_FSIZE)?;
-        let mut options = OpenOptions::new();
-        // Others may be able to write to the directory, so this never follows a link.
-        options.read(true).write(true).create_new(true).mode(0o600);
-        loop {
-            let number = NEXT.fetch_add(1, Ordering::Relaxed);
-            let path = directory.join(format!("{prefix}{}.{number}", process::id()));
-            let file = match options.open(&path) {
-                Err(error) if error.kind() == io::ErrorKind::AlreadyExists => continue,
-                opened => opened?,
-            };
-            return match fs::remove_file(&path) {
-                // A node that starts in this directory removes such files too.
-                Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-                _ => Ok(NamelessFile {
-                    file,
-                    directory: directory.to_owned(),
-                    size_max,
-                }),
-            };
-        }
+        Ok(NamelessFile {
+            file: nameless(directory, prefix)?,
+            directory: directory.to_owned(),
+            size_max,
+        })
     }
 
     /// Returns the descriptor.

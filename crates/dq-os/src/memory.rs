@@ -32,24 +32,25 @@ fn machine(root: &Path) -> Option<u64> {
 }
 
 /// Asks the kernel for the machine's memory in bytes.
+#[cfg(target_os = "linux")]
 fn machine_by_system_call() -> Option<u64> {
-    #[cfg(target_os = "linux")]
-    return Some(nix::sys::sysinfo::sysinfo().ok()?.ram_total());
-    #[cfg(not(target_os = "linux"))]
-    None
+    Some(nix::sys::sysinfo::sysinfo().ok()?.ram_total())
+}
+
+#[cfg(target_os = "macos")]
+fn machine_by_system_call() -> Option<u64> {
+    use sysctl::{Ctl, Sysctl};
+
+    let size = Ctl::new("hw.memsize").and_then(|it| it.value_string());
+    size.ok()?.parse().ok()
 }
 
 /// Returns the memory available to this process under the machine's and the cgroups' limits, in bytes. `root` is the root of the
-/// file system. It is only known on Linux.
+/// file system.
 pub fn allowed(root: &Path) -> Option<u64> {
     // systemd's `ProcSubset=pid` hides the file. It comes first because LXCFS shows a container's limit there.
     let machine = machine(root).or_else(machine_by_system_call);
     cgroups(root).into_iter().chain(machine).min()
-}
-
-/// Like [`allowed`], but only as far as the files under `root` tell.
-pub fn allowed_by_files(root: &Path) -> Option<u64> {
-    cgroups(root).into_iter().chain(machine(root)).min()
 }
 
 /// Returns the lowest limit of the process's cgroups in bytes.

@@ -14,7 +14,7 @@ use socket2::SockRef;
 
 /// Starts a thread that blocks signals. Otherwise it would receive those that the program's own threads block, and
 /// their default action would end the process.
-pub(crate) fn spawn(name: &str, run: impl FnOnce() + Send + 'static) -> io::Result<()> {
+pub fn spawn(name: &str, run: impl FnOnce() + Send + 'static) -> io::Result<()> {
     let mut blocked = SigSet::all();
     // Faults go to the thread that caused them, and must reach the program's handlers.
     for fault in [
@@ -61,7 +61,7 @@ where
 }
 
 /// Writes to a socket, with further flags of `send`.
-pub(crate) fn send(socket: &impl AsFd, buf: &[u8], flags: i32) -> io::Result<usize> {
+pub fn send(socket: &impl AsFd, buf: &[u8], flags: i32) -> io::Result<usize> {
     // The host program may not ignore SIGPIPE, as Rust programs do.
     let socket = SockRef::from(socket);
     repeat_interrupted(

@@ -1,6 +1,6 @@
-//! Nameless files for data that does not fit into memory.
+//! Blocks of data that do not fit into memory, in whichever temporary directory has room.
 //!
-//! Every [`Block`] keeps a checksum in memory, and is verified whenever it is read, for the reasons given in [`dq_spill`].
+//! Every [`Block`] keeps a checksum in memory, and is verified whenever it is read, for the reasons given in [`crate::file`].
 //! Nothing is read through a mapping, where an error of the disk would end the process with SIGBUS.
 
 use std::os::unix::fs::MetadataExt;
@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{env, io};
 
-use dq_spill::{Checksum, NamelessFile, failed_in};
-use nix::sys::statvfs::fstatvfs;
+use crate::disk::Space;
+use crate::file::{Checksum, NamelessFile, failed_in};
 
 /// How many bytes are written between two looks at a disk's free space.
 const GRANT: u64 = 1 << 20;
@@ -139,10 +139,8 @@ impl Open {
     fn append(&mut self, data: &[u8]) -> io::Result<Block> {
         let end = self.size + data.len() as u64;
         if self.free_min > 0 && end > self.granted {
-            let disk =
-                fstatvfs(self.file.file()).map_err(|error| self.file.failed(&error.into()))?;
-            let free = (disk.blocks_available() as u64).saturating_mul(disk.fragment_size() as u64);
-            if free < self.free_min.saturating_add(end + GRANT - self.size) {
+            let disk = Space::of(self.file.file()).map_err(|error| self.file.failed(&error))?;
+            if disk.free < self.free_min.saturating_add(end + GRANT - self.size) {
                 let why = format!("{} MiB have to stay free", self.free_min >> 20);
                 return Err((self.file).failed(&io::Error::new(io::ErrorKind::StorageFull, why)));
             }
