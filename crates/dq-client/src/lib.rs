@@ -197,8 +197,6 @@ pub use conn::relay;
 #[cfg(feature = "serde")]
 pub use deserialize::column;
 pub use dq_derive::FromRow;
-#[doc(hidden)]
-pub use dq_tls::WorkingDirectory;
 pub use dq_tls::{Expiry, Peer, TlsConfig, TlsError};
 pub use dq_wire::Role;
 pub use dq_wire::rights::{MalformedRight, Right, Rights};
@@ -229,7 +227,7 @@ pub use rows::local;
 pub use rows::{Column, Rows};
 pub use session::{Done, InterruptHandle, Session};
 pub use statement::Statement;
-pub use store::{FileStore, MemStore, Member, NodeStore, YamlStore};
+pub use store::{FileStore, MemStore, Member, NodeStore};
 pub use transaction::batch::{Batch, BatchResults, Step};
 pub use transaction::{Transaction, TxMode};
 #[expect(deprecated, reason = "for programs written for earlier releases")]

@@ -15,7 +15,6 @@ use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{ClientHello, NoServerSessionStorage};
 use rustls::{ClientConfig, CommonState, RootCertStore, ServerConfig};
 
-use crate::WorkingDirectory;
 use crate::expiry::{Expiry, ExpiryTracker};
 use crate::explain::{SUPPORTED_KEYS, explain};
 use crate::files::Credentials;
@@ -75,8 +74,6 @@ struct Files {
     /// Further names for the certificate that is issued from a secret.
     hosts: Vec<String>,
     member_hosts: MemberHosts,
-    /// The working directory that relative paths refer to.
-    base: WorkingDirectory,
 }
 
 #[derive(Clone)]
@@ -121,7 +118,11 @@ impl TlsConfig {
         key: impl Into<PathBuf>,
         authorities: impl Into<PathBuf>,
     ) -> Result<TlsConfig, TlsError> {
-        let paths = [certificate.into(), key.into(), authorities.into()];
+        let paths = [
+            absolute(certificate)?,
+            absolute(key)?,
+            absolute(authorities)?,
+        ];
         TlsConfig::load(Files::new(Source::Pem, paths))
     }
 
@@ -145,7 +146,7 @@ impl TlsConfig {
     /// # Errors
     /// The file cannot be read, holds neither of these, or is open to all users.
     pub fn from_secret_file(file: impl Into<PathBuf>) -> Result<TlsConfig, TlsError> {
-        let file = file.into();
+        let file = absolute(file)?;
         TlsConfig::load(Files::new(
             Source::SecretFile,
             [(); 3].map(|()| file.clone()),
@@ -216,7 +217,7 @@ impl TlsConfig {
     /// The file cannot be read, or a list is malformed or not signed by a trusted CA.
     pub fn revocation_list(&self, file: impl Into<PathBuf>) -> Result<TlsConfig, TlsError> {
         TlsConfig::load(Files {
-            revocation_list: Some(file.into()),
+            revocation_list: Some(absolute(file)?),
             ..self.0.files.clone()
         })
     }
@@ -485,7 +486,6 @@ impl Files {
             requires_rights: false,
             hosts: Vec::new(),
             member_hosts: MemberHosts::default(),
-            base: WorkingDirectory::current(),
         }
     }
 
@@ -498,7 +498,7 @@ impl Files {
         let [certificate, key, authorities] =
             [&self.certificate, &self.key, &self.authorities].map(Some);
         [certificate, key, authorities, self.revocation_list.as_ref()].map(|path| {
-            let file = self.base.locate(path?).metadata().ok()?;
+            let file = path?.metadata().ok()?;
             Some((file.ino(), file.ctime(), file.ctime_nsec()))
         })
     }
@@ -526,14 +526,11 @@ impl Files {
         // A list may also come from the intermediate CA that issued our own certificate.
         let issuers = [&trusted[..], &chain[1..]].concat();
         let mut found = match self.source {
-            Source::Pem => {
-                Revocations::beside_authorities(&self.base.locate(&self.authorities), &issuers)
-            }
+            Source::Pem => Revocations::beside_authorities(&self.authorities, &issuers),
             _ => Ok(Revocations::default()),
         };
         if let Some(path) = &self.revocation_list {
-            found = found
-                .and_then(|it| Ok(it.union(Revocations::load(&self.base.locate(path), &issuers)?)));
+            found = found.and_then(|it| Ok(it.union(Revocations::load(path, &issuers)?)));
         }
         found.or_else(|error| {
             let previous = &previous.ok_or_else(|| error.clone())?.verifier;
@@ -550,13 +547,12 @@ impl Files {
     }
 
     fn load(&self, previous: Option<&Loaded>) -> Result<Loaded, TlsError> {
-        let paths =
-            [&self.certificate, &self.key, &self.authorities].map(|it| self.base.locate(it));
-        let read_pem = || Credentials::read(paths.each_ref().map(PathBuf::as_path));
+        let paths = [&self.certificate, &self.key, &self.authorities].map(PathBuf::as_path);
+        let read_pem = || Credentials::read(paths);
         let credentials = match &self.source {
             Source::Pem => read_pem(),
             Source::Secret(secret) => secret.credentials(&self.hosts),
-            Source::SecretFile => match Content::read(&paths[0])? {
+            Source::SecretFile => match Content::read(paths[0])? {
                 Content::Secret(secret) => secret.credentials(&self.hosts),
                 Content::Issued => read_pem(),
             },
@@ -664,6 +660,12 @@ impl Files {
             is_revoked,
         })
     }
+}
+
+/// The files are read again later, when the program may have changed its working directory.
+fn absolute(path: impl Into<PathBuf>) -> Result<PathBuf, TlsError> {
+    let path = path.into();
+    std::path::absolute(&path).map_err(|error| at(&path, &error))
 }
 
 pub(crate) fn at(path: &Path, what: &dyn fmt::Display) -> TlsError {

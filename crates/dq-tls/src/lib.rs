@@ -55,7 +55,6 @@ mod secret;
 mod session;
 mod trust;
 mod verify;
-mod working_directory;
 
 pub use config::{TlsConfig, TlsError};
 #[doc(hidden)]
@@ -73,8 +72,6 @@ pub use secret::Secret;
 pub use session::Session;
 #[doc(hidden)]
 pub use trust::Trust;
-#[doc(hidden)]
-pub use working_directory::WorkingDirectory;
 
 /// Returns the cryptography that rustls uses.
 #[allow(

@@ -59,6 +59,8 @@
 #![forbid(unsafe_code)]
 
 pub mod batch;
+#[cfg(feature = "cluster-yaml")]
+pub mod cluster_yaml;
 pub mod codec;
 pub mod codes;
 pub mod command;

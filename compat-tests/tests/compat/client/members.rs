@@ -5,9 +5,7 @@ use std::time::Duration;
 use dq_blackbox::servers::{Kind, Options};
 use dq_blackbox::testutil::{self, Sql, failure, voters};
 use dq_blackbox::{needs, on_both, or_return};
-use dq_client::{
-    Cluster, ErrorKind, FileStore, MemStore, NodeStore, Outcome, RetryPolicy, Role, YamlStore,
-};
+use dq_client::{Cluster, ErrorKind, FileStore, MemStore, NodeStore, Outcome, RetryPolicy, Role};
 
 use super::{config, connected};
 
@@ -36,17 +34,17 @@ fn the_pool_survives_a_restart(kind: Kind) {
 fn the_cluster_is_told_and_changed(kind: Kind) {
     let server = or_return!(testutil::node(kind));
     let dir = tempfile::tempdir().expect("a directory");
-    let path = dir.path().join("cluster.yaml");
+    let path = dir.path().join("members");
     MemStore::new([server.address()])
         .get()
-        .and_then(|members| YamlStore::new(&path).set(&members))
+        .and_then(|members| FileStore::new(&path).set(&members))
         .expect("written");
-    let cluster = Cluster::new(config(), YamlStore::new(&path));
+    let cluster = Cluster::new(config(), FileStore::new(&path));
     let leader = cluster.leader().expect("a leader");
     assert_eq!((leader.id, leader.address.as_str()), (1, server.address()));
     let members = cluster.members().expect("members");
     assert_eq!(members.len(), 1);
-    let stored = YamlStore::new(&path).get().expect("read");
+    let stored = FileStore::new(&path).get().expect("read");
     assert_eq!(stored, members, "the store is up to date");
 
     cluster.set_weight(server.address(), 9).expect("set");

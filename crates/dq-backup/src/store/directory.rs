@@ -9,7 +9,6 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use dq_client::WorkingDirectory;
 use dq_os::disk::Space;
 use dq_raft::log::identity::CLUSTER_FILE;
 
@@ -31,10 +30,10 @@ const FREE_INODES_MIN: u64 = 10_000;
 const PART: u64 = 1 << 20;
 
 pub(crate) struct Directory {
-    /// The root as it was given.
+    /// The root as it was given, for messages.
     name: PathBuf,
-    /// An application that embeds a node may change its working directory.
-    base: WorkingDirectory,
+    /// It is absolute, since an application that embeds a node may change its working directory.
+    root: PathBuf,
     /// The data directory, if the writer is a node.
     data: Option<PathBuf>,
 }
@@ -47,13 +46,10 @@ impl Directory {
     pub(super) fn new(root: &Path, data: Option<&Path>) -> Directory {
         Directory {
             name: root.to_owned(),
-            base: WorkingDirectory::current(),
+            // If the working directory is gone, the first request reports that.
+            root: std::path::absolute(root).unwrap_or_else(|_| root.to_owned()),
             data: data.map(Path::to_owned),
         }
-    }
-
-    fn root(&self) -> PathBuf {
-        self.base.locate(&self.name)
     }
 
     /// Tells a missing file from a missing store.
@@ -63,13 +59,13 @@ impl Directory {
                 .root()
                 .metadata()
                 .map(|_| None)
-                .map_err(failed_at(&self.root())),
+                .map_err(failed_at(&self.root)),
             result => result.map(Some).map_err(failed_at(path)),
         }
     }
 
     fn create_durably(&self, directory: &Path) -> io::Result<()> {
-        if directory == self.root() || directory.exists() {
+        if directory == self.root || directory.exists() {
             return Ok(());
         }
         self.create_durably(parent(directory))?;
@@ -113,11 +109,11 @@ impl Store for Directory {
     fn put_from(&self, path: &str, size: u64, content: Content<'_>) -> Response<()> {
         if path.contains('/') {
             // An empty mount point would take the object too.
-            let marker = self.root().join(CLUSTER_FILE);
+            let marker = self.root.join(CLUSTER_FILE);
             marker.metadata().map_err(failed_at(&marker))?;
-            check_free_space(&self.root(), self.data.as_deref(), size, 1)?;
+            check_free_space(&self.root, self.data.as_deref(), size, 1)?;
         }
-        let file = self.root().join(path);
+        let file = self.root.join(path);
         let unfinished = if is_in_run(path) {
             file.with_file_name(UNFINISHED)
         } else {
@@ -132,12 +128,12 @@ impl Store for Directory {
     }
 
     fn get(&self, path: &str, _: u64) -> Response<Option<Bytes>> {
-        let path = self.root().join(path);
+        let path = self.root.join(path);
         self.if_found(&path, fs::read(&path).map(Bytes::from))
     }
 
     fn list(&self, directory: &str, names: Option<Range<&str>>) -> Response<Vec<Item>> {
-        let (path, mut items) = (self.root().join(directory), Vec::new());
+        let (path, mut items) = (self.root.join(directory), Vec::new());
         for entry in self
             .if_found(&path, fs::read_dir(&path))?
             .into_iter()
@@ -156,7 +152,7 @@ impl Store for Directory {
     }
 
     fn delete(&self, path: &str) -> Response<()> {
-        let file = self.root().join(path);
+        let file = self.root.join(path);
         self.if_found(&file, fs::remove_file(&file))?;
         if is_in_run(path) {
             // As in an object store, the directory goes with its last file.
@@ -166,11 +162,11 @@ impl Store for Directory {
     }
 
     fn local(&self) -> Option<PathBuf> {
-        Some(self.root())
+        Some(self.root)
     }
 
     fn read(&self, path: &str, _: u64, sink: Sink<'_>) -> Response<()> {
-        let (path, mut buffer) = (self.root().join(path), vec![0; 256 << 10]);
+        let (path, mut buffer) = (self.root.join(path), vec![0; 256 << 10]);
         let mut file = File::open(&path).map_err(failed_at(&path))?;
         loop {
             match file.read(&mut buffer).map_err(failed_at(&path))? {
@@ -195,7 +191,7 @@ impl Store for Directory {
     }
 
     fn stage(&self, name: &str, _: &Path) -> Result<BackupDir> {
-        BackupDir::create(&self.root().join(name))
+        BackupDir::create(&self.root.join(name))
     }
 
     fn publish(
@@ -208,17 +204,17 @@ impl Store for Directory {
         if !is_wanted()? {
             return Ok(false);
         }
-        files.finish(&self.root().join(entry.name())).map(|()| true)
+        files.finish(&self.root.join(entry.name())).map(|()| true)
     }
 
     fn delete_backup(&self, entry: &Entry) -> Response<()> {
         let state = State::Unfinished;
         let mut renamed = Entry { state, ..*entry };
         // A former leader may still be writing an unfinished backup. Under another name, it cannot publish it.
-        while self.root().join(renamed.name()).exists() && renamed.time > SystemTime::UNIX_EPOCH {
+        while self.root.join(renamed.name()).exists() && renamed.time > SystemTime::UNIX_EPOCH {
             renamed.time -= Duration::from_secs(1);
         }
-        let [path, unfinished] = [*entry, renamed].map(|it| self.root().join(it.name()));
+        let [path, unfinished] = [*entry, renamed].map(|it| self.root.join(it.name()));
         fs::rename(&path, &unfinished).map_err(failed_at(&path))?;
         fs::remove_dir_all(&unfinished).map_err(failed_at(&unfinished))
     }
@@ -273,17 +269,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn relative_location_survives_a_rename_and_chdir() {
+    fn relative_location_survives_chdir() {
         in_own_process(|| {
             let dir = tempfile::tempdir().unwrap();
-            let (old, new) = (dir.path().join("old"), dir.path().join("new"));
+            let old = dir.path().join("old");
             fs::create_dir_all(old.join("backup")).unwrap();
             set_current_dir(&old).unwrap();
             let store = Directory::new("backup".as_ref(), None);
 
-            fs::rename(&old, &new).unwrap();
             store.put("one", "1".into()).unwrap();
-            fs::rename(&new, &old).unwrap();
             set_current_dir("/").unwrap();
             store.put("two", "2".into()).unwrap();
             let read = |name| fs::read(old.join("backup").join(name)).unwrap();

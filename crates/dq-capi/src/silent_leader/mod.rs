@@ -21,16 +21,18 @@ mod probe;
 mod sockets;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
 use std::io;
 use std::sync::mpsc::{self, RecvTimeoutError, Sender};
 use std::sync::{Arc, Once};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use dq_client::{FileStore, Member, NodeStore, YamlStore};
+use dq_client::{FileStore, Member, NodeStore};
 use dq_server::internals::threads::named_thread;
 use dq_server::{Dial, Meter, Node, Status};
 use dq_wire::Role;
+use dq_wire::{Server, cluster_yaml};
 
 use probe::Probe;
 
@@ -173,12 +175,12 @@ impl Watcher {
             address: member.address,
             role: member.role,
         });
-        let files = [
-            YamlStore::new(dir.join("cluster.yaml")).get(),
-            FileStore::new(dir.join("node-store")).get(),
-        ];
         // Their owners report a file that cannot be read.
-        for member in files.into_iter().flatten().flatten().chain(logged) {
+        let yaml = fs::read_to_string(dir.join("cluster.yaml")).unwrap_or_default();
+        let of_go = cluster_yaml::parse(&yaml).into_iter().flatten();
+        let of_go = of_go.map(|Server { id, address, role }| Member { id, address, role });
+        let of_c = FileStore::new(dir.join("node-store")).get();
+        for member in of_go.chain(of_c.into_iter().flatten()).chain(logged) {
             if !self.members.contains(&member) {
                 self.members.push(member);
             }

@@ -2,13 +2,14 @@
 //! majority.
 
 use std::collections::BTreeSet;
+use std::fmt::Display;
 use std::fmt::Write as _;
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
 use clap::Args;
-use dq_client::{Cluster, MemStore, Names, NodeStore, OldAddresses, YamlStore};
+use dq_client::{Cluster, MemStore, Names, OldAddresses};
 use dq_raft::log::check::StartReport;
 use dq_raft::log::data_dir::check_members;
 use dq_raft::log::rebuild::Rebuild;
@@ -16,7 +17,7 @@ use dq_raft::log::{identity, recover::analyze, succession};
 use dq_raft::{RecoverError, RecoverOptions};
 use dq_server::internals::plan::{NodeView, objections_to_recovery};
 use dq_server::internals::{directory, page_memory, snapshot};
-use dq_wire::{Configuration, Role, Server};
+use dq_wire::{Configuration, Role, Server, cluster_yaml};
 
 use super::check::replay;
 use crate::Result;
@@ -246,16 +247,13 @@ impl Recover {
         let servers: Vec<Server> = match &self.members {
             None => self.list.iter().map(|member| member.0.clone()).collect(),
             Some(file) => {
-                let members = YamlStore::new(file).get()?;
+                let failed = |why: &dyn Display| format!("{}: {why}", file.display());
+                let text = std::fs::read_to_string(file).map_err(|error| failed(&error))?;
+                let members = cluster_yaml::parse(&text).map_err(|why| failed(&why))?;
                 if members.is_empty() {
-                    bail!("{}: no members", file.display());
+                    return Err(failed(&"no members").into());
                 }
-                let server = |member: dq_client::Member| Server {
-                    id: member.id,
-                    address: member.address,
-                    role: member.role,
-                };
-                members.into_iter().map(server).collect()
+                members
             }
         };
         let wanted = Configuration { servers };

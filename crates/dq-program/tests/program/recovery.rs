@@ -14,7 +14,7 @@ use dq_blackbox::testutil::{
     self, Sql, add_voters, cluster, kill_all, lead_again, single, start, start_all, voters,
 };
 use dq_blackbox::{assert_contains, needs};
-use dq_client::{NodeStore, Pool, Role, YamlStore};
+use dq_client::{Pool, Role};
 
 const ROWS: i64 = 20;
 
@@ -163,13 +163,15 @@ fn two_survivors_continue_on_copies_of_the_longer_log() {
     let dir = servers[best].data_dir();
     let file = tempfile::tempdir().expect("a directory");
     let yaml = file.path().join("cluster.yaml");
-    let member = |server: &Server| dq_client::Member {
-        id: server.id(),
-        address: server.address().to_owned(),
-        role: Role::Voter,
+    let member = |it: &Server| {
+        format!(
+            "- Address: {}\n  ID: {}\n  Role: 0\n",
+            it.address(),
+            it.id()
+        )
     };
-    let members: Vec<_> = servers[..2].iter().map(member).collect();
-    YamlStore::new(&yaml).set(&members).expect("written");
+    let members: String = servers[..2].iter().map(member).collect();
+    std::fs::write(&yaml, members).expect("written");
     let text = recover(&dir, &["--members", &yaml.to_string_lossy()]).succeeds();
     assert!(
         text.contains("copy this directory") && !text.contains("empty"),
@@ -196,7 +198,8 @@ fn recovery_refuses_directories_that_it_would_corrupt() {
     is_refused(&dir, &[stranger], "node 1, which is not among");
     is_refused(&dir, &[&format!("{member}=spare")], "no member is a voter");
     is_refused(&dir, &[&member, &member], "the same id or address");
-    is_refused(&dir, &["--members", "/no/such/file"], "no members");
+    is_refused(&dir, &["--members", "/no/such/file"], "No such file");
+    is_refused(&dir, &["--members", "/dev/null"], "no members");
     is_refused(&dir, &[], "--member");
 
     let empty = tempfile::tempdir().expect("a directory");

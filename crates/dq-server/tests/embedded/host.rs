@@ -83,24 +83,6 @@ fn relative_certificate_is_reloaded_after_chdir() {
 }
 
 #[test]
-fn relative_certificate_is_reloaded_after_its_directory_was_renamed() {
-    use dq_blackbox::tls::{Authority, Flaw};
-
-    in_own_process(|| {
-        let (dir, authority) = (tempfile::tempdir().unwrap(), Authority::new());
-        let (old, new) = (dir.path().join("old"), dir.path().join("new"));
-        std::fs::create_dir(&old).unwrap();
-        std::env::set_current_dir(&old).unwrap();
-        let files = authority.issue("".as_ref(), &["127.0.0.1"], Flaw::None);
-        let tls = files.config();
-        let before = tls.server();
-        std::fs::rename(old, new).unwrap();
-        tls.reload();
-        assert!(!std::sync::Arc::ptr_eq(&before, &tls.server()));
-    });
-}
-
-#[test]
 fn forked_child_is_refused_and_leaves_the_nodes_to_its_parent() {
     in_own_process(|| {
         let (single, cluster) = (

@@ -265,7 +265,6 @@ impl Write for Link {
 ///
 /// # Errors
 /// A message that explains the expected form.
-// The error stays a `String` for existing callers, which only display it.
 pub fn check_form(address: &str) -> Result<(), String> {
     if address.starts_with('@') {
         return Ok(());
@@ -288,7 +287,6 @@ pub fn check_form(address: &str) -> Result<(), String> {
 ///
 /// # Errors
 /// A message that gives the reason and the fix.
-// The error stays a `String` for existing callers, which only display it.
 pub fn check_reachable(address: &str) -> Result<(), String> {
     check_form(address)?;
     let (host, port) = address.rsplit_once(':').unwrap_or_default();
