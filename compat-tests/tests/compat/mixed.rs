@@ -17,7 +17,7 @@ use dq_blackbox::faults::{self, Testbed};
 use dq_blackbox::servers::{Kind, Options};
 use dq_blackbox::testutil::{Sql, TIMEOUT, cluster, pool, repeat_during, retry, store, voters};
 use dq_blackbox::{directory, needs};
-use dq_client::pages::PageClient;
+use dq_client::internals::pages::PageClient;
 use dq_client::{Config, Pool};
 use dq_wire::Response;
 use dq_wire::header::request_type;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use dq_client::{Cluster, Config, Leader, MemStore};
-use dq_server::Dial;
+use dq_server::internals::Dial;
 use dq_server::internals::dial::Tunnel;
 
 /// Timeout for connecting and for each request.

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use dq_client::{Cluster, Member};
 use dq_raft::ChangeError;
-use dq_server::Dial;
+use dq_server::internals::Dial;
 use dq_wire::{Request, Role};
 
 use crate::client::{self, Error, find_leader};
@@ -148,7 +148,7 @@ mod tests {
     use std::os::fd::OwnedFd;
     use std::sync::atomic::{AtomicUsize, Ordering};
 
-    use dq_server::PlainDialer;
+    use dq_server::internals::PlainDialer;
 
     use super::*;
     use crate::node::NodeObject;

@@ -17,10 +17,10 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use dq_raft::disk::Disk;
 use dq_raft::log::identity;
 use dq_raft::{OpenError, RecoverError, RecoverOptions};
-use dq_server::internals::{MetricsEndpoint, directory};
-use dq_server::{
-    BindAddr, BoundSocket, Dial, Node, NodeBuilder, PlainDialer, RoleTargets, StartError, UnixPeers,
+use dq_server::internals::{
+    BoundSocket, Dial, Fault, MetricsEndpoint, PlainDialer, UnixPeers, directory,
 };
+use dq_server::{BindAddr, Node, NodeBuilder, RoleTargets, StartError};
 use dq_vfs::Extension;
 use dq_wire::disk::metadata::Metadata;
 use dq_wire::{Configuration, Role};
@@ -314,7 +314,7 @@ impl NodeObject {
         if !self.dir.exists() {
             // The builder would create it; C dqlite does not.
             let dir = self.dir.display().to_string();
-            return Err(start_failure(StartError::Directory(
+            return Err(start_failure(StartError::directory(
                 OpenError::DoesNotExist { dir },
             )));
         }
@@ -363,13 +363,15 @@ impl NodeObject {
             .page_deltas(defaults::page_deltas())
             .checkpoint_above(Some(defaults::checkpoint_above()))
             // C dqlite has no such limit, so applications have no way to raise it.
-            .client_memory(isize::MAX as usize)
+            .client_memory(isize::MAX as u64)
             .follow_c_dqlite()
             .outlasts_lease(false)
             .roles(self.manages_roles.then_some(self.targets))
             .cluster_identity(false);
         if let Some((threshold, trailing)) = self.snapshots {
-            builder = builder.snapshots(threshold, trailing);
+            builder = builder
+                .snapshot_threshold(threshold)
+                .snapshot_trailing(trailing);
         }
         if let Some(ms) = self.latency_ms {
             builder = builder.network_latency(Duration::from_millis(ms));
@@ -525,7 +527,8 @@ fn check_metadata(name: &str, content: &[u8]) -> Result<()> {
 
 fn start_failure(why: StartError) -> crate::code::Failure {
     error(match why {
-        StartError::Directory(OpenError::Locked) | StartError::Bind { .. } => why.to_string(),
+        StartError::Bind { .. } => why.to_string(),
+        _ if let Some(Fault::Directory(OpenError::Locked)) = why.fault() => why.to_string(),
         StartError::Config(text) => text,
         why => format!("raft_start(): io: {why}"),
     })

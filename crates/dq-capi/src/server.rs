@@ -23,10 +23,11 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use dq_client::{FileStore, Member, NodeStore};
+use dq_client::internals::FileStore;
+use dq_client::{Member, NodeStore};
 use dq_os::file::Replacement;
 use dq_server::internals::threads::named_thread;
-use dq_server::{BOOTSTRAP_ID, Dial};
+use dq_server::internals::{BOOTSTRAP_ID, Dial};
 use dq_wire::{Request, Role};
 
 use crate::client::{self, find_leader};

@@ -11,7 +11,7 @@ use crate::config::Config;
 use crate::conn::Conn;
 use crate::error::{Error, ErrorKind, Result};
 use crate::leader::{self, Connector, Leader};
-use crate::reports::{ActiveStatement, Database, DatabaseFile, Metadata, NodeStatus};
+use crate::reports::{ActiveStatement, DatabaseFile, DatabaseInfo, Metadata, NodeStatus};
 use crate::roster::{Greeting, Roster};
 use crate::store::{Member, NodeStore};
 use crate::value::without_nul;
@@ -107,6 +107,7 @@ impl<'c> Cluster<'c> {
     /// # Errors
     /// Fails if there is no such member, the address is in use, or another configuration change is in progress
     /// ([`ErrorKind::Busy`]). A C dqlite leader does not support this request.
+    #[doc(hidden)]
     pub fn change_address(&self, id: u64, address: &str) -> Result<()> {
         let address = without_nul(address)?;
         empty(&mut self.connect()?, &Request::Move { id, address })
@@ -147,6 +148,7 @@ impl<'c> Cluster<'c> {
     ///
     /// # Errors
     /// Fails if the node is unreachable.
+    #[doc(hidden)]
     pub fn describe(&self, address: &str) -> Result<Metadata> {
         let mut conn = self.connect_to(address)?;
         match conn.call(&Request::Describe { format: 0 })?.response {
@@ -165,7 +167,7 @@ impl<'c> Cluster<'c> {
     ///
     /// # Errors
     /// Fails if the node is unreachable.
-    #[cfg_attr(doc, doc(hidden))]
+    #[doc(hidden)]
     pub fn leader_at(&self, address: &str) -> Result<Option<Leader>> {
         let mut conn = self.connect_to(address)?;
         // If LEADER came first, a proxy would keep the request waiting through an election.
@@ -179,7 +181,7 @@ impl<'c> Cluster<'c> {
     ///
     /// # Errors
     /// Fails if the node is unreachable.
-    #[cfg_attr(doc, doc(hidden))]
+    #[doc(hidden)]
     pub fn members_at(&self, address: &str) -> Result<Vec<Member>> {
         members(&mut self.connect_to(address)?)
     }
@@ -189,7 +191,7 @@ impl<'c> Cluster<'c> {
     ///
     /// # Errors
     /// Fails if the node is unreachable.
-    #[cfg_attr(doc, doc(hidden))]
+    #[doc(hidden)]
     pub fn identity_at(&self, address: &str) -> Result<Option<[u64; 2]>> {
         Ok(Greeting::ask(&mut self.connect_to(address)?)?.identity)
     }
@@ -198,6 +200,7 @@ impl<'c> Cluster<'c> {
     ///
     /// # Errors
     /// Fails if the node is unreachable.
+    #[doc(hidden)]
     pub fn set_weight(&self, address: &str, weight: u64) -> Result<()> {
         empty(&mut self.connect_to(address)?, &Request::Weight { weight })
     }
@@ -206,8 +209,8 @@ impl<'c> Cluster<'c> {
     ///
     /// # Errors
     /// Returns [`ErrorKind::Protocol`] if the leader runs C dqlite, which cannot list databases.
-    pub fn databases(&self) -> Result<Vec<Database>> {
-        list_databases(&mut self.connect()?, |name, bytes| Database {
+    pub fn databases(&self) -> Result<Vec<DatabaseInfo>> {
+        list_databases(&mut self.connect()?, |name, bytes| DatabaseInfo {
             name: lossy(name),
             bytes,
         })
@@ -217,7 +220,7 @@ impl<'c> Cluster<'c> {
     ///
     /// # Errors
     /// See [`Cluster::databases`].
-    #[cfg_attr(doc, doc(hidden))]
+    #[doc(hidden)]
     pub fn database_names(&self) -> Result<Vec<Vec<u8>>> {
         list_databases(&mut self.connect()?, |name, _| name.to_vec())
     }
@@ -226,6 +229,7 @@ impl<'c> Cluster<'c> {
     ///
     /// # Errors
     /// Fails if the node is unreachable.
+    #[doc(hidden)]
     pub fn status_at(&self, address: &str) -> Result<Option<NodeStatus>> {
         Cluster::status_on(&mut self.connect_to(address)?)
     }
@@ -277,6 +281,7 @@ impl<'c> Cluster<'c> {
     ///
     /// # Errors
     /// Fails if the node is unreachable.
+    #[doc(hidden)]
     pub fn statements_at(&self, address: &str) -> Result<Option<Vec<ActiveStatement>>> {
         let mut statements = Vec::new();
         let mut conn = self.connect_to(address)?;
@@ -308,6 +313,7 @@ impl<'c> Cluster<'c> {
     ///
     /// # Errors
     /// Fails if the statement has already finished or is being committed.
+    #[doc(hidden)]
     pub fn end_statement_at(&self, address: &str, id: u64) -> Result<()> {
         let mut conn = self.connect_to(address)?;
         empty(&mut conn, &Request::EndStatement { id })
@@ -317,6 +323,7 @@ impl<'c> Cluster<'c> {
     ///
     /// # Errors
     /// Fails if the database does not exist. C dqlite up to 1.18.2 returns two empty files instead.
+    #[doc(hidden)]
     pub fn dump(&self, database: &str) -> Result<Vec<DatabaseFile>> {
         self.dump_named(database.as_bytes())
     }
@@ -325,7 +332,7 @@ impl<'c> Cluster<'c> {
     ///
     /// # Errors
     /// See [`Cluster::dump`].
-    #[cfg_attr(doc, doc(hidden))]
+    #[doc(hidden)]
     pub fn dump_named(&self, database: &[u8]) -> Result<Vec<DatabaseFile>> {
         dump(&mut self.connect()?, database)
     }
@@ -343,6 +350,7 @@ impl<'c> Cluster<'c> {
     ///
     /// # Errors
     /// See [`Cluster::dump`]. Also fails if the node is unreachable.
+    #[doc(hidden)]
     pub fn dump_from(&self, address: &str, database: &str) -> Result<Vec<DatabaseFile>> {
         dump(&mut self.connect_to(address)?, database.as_bytes())
     }
@@ -358,7 +366,7 @@ impl<'c> Cluster<'c> {
     pub fn endpoints(&self, address: &str) -> Vec<String> {
         let config = &self.connector().config;
         let deadline = leader::deadline(config.dial_timeout);
-        (config.names).endpoints(address, deadline, crate::OldAddresses::Refuse)
+        (config.names).endpoints(address, deadline, crate::names::OldAddresses::Refuse)
     }
 
     fn connector(&self) -> &Arc<Connector> {
@@ -433,7 +441,7 @@ fn rows(
     };
     let names = rows.columns().to_vec();
     let mut row = Vec::new();
-    while rows.next_row(&mut row)? {
+    while rows.next_row(&mut row).map_err(Error::malformed)? {
         f(&names, &row)?;
     }
     Ok(())
@@ -480,7 +488,8 @@ mod tests {
     use std::net::TcpListener;
 
     use super::*;
-    use crate::{MemStore, Names};
+    use crate::MemStore;
+    use crate::names::Names;
 
     #[test]
     fn request_for_one_address_waits_for_a_slow_lookup() {

@@ -296,7 +296,7 @@ impl Config {
     ///
     /// # Errors
     /// See [`Pool::connect`].
-    #[cfg_attr(doc, doc(hidden))]
+    #[doc(hidden)]
     pub fn connect_named(self, store: impl NodeStore + 'static, name: &[u8]) -> Result<Pool> {
         let pool = Pool::new(self, store, name);
         pool.get()?;

@@ -442,7 +442,7 @@ impl Conn {
         if self.protocol.peek_failure().is_none() {
             return Ok(Some(self.receive()?.response));
         }
-        self.protocol.raw_reply()?;
+        self.protocol.raw_reply().map_err(Error::malformed)?;
         self.interrupt.lock().busy = false;
         self.watched.iter().for_each(|watched| watched.end());
         Ok(None)
@@ -489,7 +489,7 @@ impl Conn {
             }
             Err(error) => {
                 self.broken = true;
-                return Err(error.into());
+                return Err(Error::malformed(error));
             }
         };
         if reply.is_last {
@@ -507,7 +507,7 @@ impl Conn {
         }
         let decoded = decode(reply);
         self.broken |= decoded.is_err();
-        Ok(decoded?)
+        decoded.map_err(Error::malformed)
     }
 
     /// Reads until a complete response has been received.
@@ -533,7 +533,7 @@ impl Conn {
                 let text = "this is an HTTP port: use the node's own address (its --address)";
                 return Error::new(ErrorKind::Protocol, text);
             }
-            error.into()
+            Error::malformed(error)
         })
     }
 
@@ -603,7 +603,7 @@ impl Conn {
                 return Err(self.fail(Error::io(&self.address, error)));
             }
         }
-        let header = Header::decode(self.protocol.unread())?;
+        let header = Header::decode(self.protocol.unread()).map_err(Error::malformed)?;
         if header.kind != response_type::FILES {
             self.receive()?;
             return Err(Error::new(ErrorKind::Protocol, "expected a FILES response"));

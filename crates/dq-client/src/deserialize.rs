@@ -10,24 +10,6 @@ use crate::error::{Error, Result};
 use crate::row::{Row, type_error};
 use crate::value::{FromValue, ValueRef};
 
-/// Implements [`FromRow`](crate::FromRow) for types that implement `serde::Deserialize`. Columns are
-/// matched to fields by name.
-///
-/// Requires the `serde` feature.
-///
-/// It calls [`Row::deserialize`], and has the same traps.
-#[deprecated(note = "use #[derive(FromRow)], which reports missing columns and parses JSON")]
-#[macro_export]
-macro_rules! from_row {
-    ($($t:ty),+ $(,)?) => {$(
-        impl $crate::FromRow for $t {
-            fn from_row(row: &$crate::Row<'_>) -> $crate::Result<Self> {
-                row.deserialize()
-            }
-        }
-    )+};
-}
-
 impl<'r> Row<'r> {
     /// Deserializes the row into a struct by column name, or into a tuple by column position.
     ///

@@ -16,7 +16,7 @@ use dq_wire::codes::wire::{
     NOT_LEADER, NOTFOUND, PARSE,
 };
 
-use crate::Obstacle;
+use crate::obstacle::Obstacle;
 
 const NOT_COMMITTED: &str = "; the write was not committed";
 
@@ -351,8 +351,9 @@ impl std::error::Error for Error {
     }
 }
 
-impl From<dq_wire::DecodeError> for Error {
-    fn from(error: dq_wire::DecodeError) -> Error {
+impl Error {
+    /// Reports a response that cannot be decoded.
+    pub(crate) fn malformed(error: dq_wire::DecodeError) -> Error {
         Error::new(ErrorKind::Protocol, format!("response: {error}")).with_outcome(Outcome::Unknown)
     }
 }

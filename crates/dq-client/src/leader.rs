@@ -37,10 +37,10 @@ use dq_wire::header::CLIENT_EXACT_REFUSALS;
 use dq_wire::{Request, Response};
 
 use self::watchdog::Watchdog;
-use crate::Obstacle;
 use crate::config::Config;
 use crate::conn::Conn;
 use crate::error::{Error, ErrorKind, Result};
+use crate::obstacle::Obstacle;
 use crate::roster::{Contact, FOREIGN, Greeting, Roster};
 use crate::store::NodeStore;
 

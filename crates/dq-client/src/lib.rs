@@ -122,7 +122,7 @@
 //!   you what happened to the write: [`Outcome::NotDone`] if it did not and never will take effect, [`Outcome::Done`]
 //!   if it took effect but its result is unusable, and [`Outcome::Unknown`] otherwise.
 //! - A statement, batch or commit that loses its leader or connection asks the next leader whether it has committed. If
-//!   so, it returns its result, and otherwise the pools retry it. Both leaders must run a release of dq after 0.3.
+//!   so, it returns its result, and otherwise the pools retry it. Both leaders must run dq.
 //! - A write with an unknown outcome is never retried unless you declare it idempotent. (go-dqlite retries it through
 //!   `database/sql`, and can apply it twice.)
 //! - Dropping a transaction rolls it back, and a connection with an open transaction is never returned to the pool. If
@@ -153,21 +153,19 @@ mod descriptor;
 #[cfg(feature = "serde")]
 mod deserialize;
 mod error;
+mod gate;
 #[doc(hidden)]
-pub mod gate;
+pub mod internals;
 mod leader;
 mod lxd;
 mod migrate;
 mod names;
 mod obstacle;
-#[doc(hidden)]
-pub mod pages;
+mod pages;
 mod params;
-#[doc(hidden)]
-pub mod pipe;
+mod pipe;
 mod pool;
-#[cfg_attr(doc, doc(hidden))]
-pub mod protocol;
+mod protocol;
 mod reports;
 mod retry;
 mod roster;
@@ -181,57 +179,30 @@ mod stream;
 mod transaction;
 mod value;
 
-#[doc(hidden)]
-pub use address::{Dialled, connect_tcp};
-#[cfg(feature = "tokio")]
-#[doc(hidden)]
-pub use asynchronous::batch;
 #[cfg(feature = "tokio")]
 pub use asynchronous::{AsyncConnection, AsyncPool, AsyncTransaction};
 pub use cluster::Cluster;
-#[doc(hidden)]
-pub use cluster::KeptConnection;
 pub use config::Config;
-#[doc(hidden)]
-pub use conn::relay;
 #[cfg(feature = "serde")]
 pub use deserialize::column;
 pub use dq_derive::FromRow;
-pub use dq_tls::{Expiry, Peer, TlsConfig, TlsError};
+pub use dq_tls::{TlsConfig, TlsError};
 pub use dq_wire::Role;
-pub use dq_wire::rights::{MalformedRight, Right, Rights};
-#[cfg_attr(doc, doc(hidden))]
-pub use dq_wire::{
-    BackupSettings, BlockerReport, HostReport, MemberReport, NodeReport, RequestReport,
-};
+pub use dq_wire::rights::{Right, Rights};
 pub use error::{Error, ErrorKind, Outcome, Result};
 pub use leader::Leader;
 pub use migrate::{MigrateError, Migration};
-#[doc(hidden)]
-pub use names::{Names, OldAddresses};
-#[doc(hidden)]
-pub use obstacle::Obstacle;
 pub use params::{Bindings, Named, Params};
-#[doc(hidden)]
-pub use pool::PoolGroup;
 pub use pool::{Connection, Pool};
-pub use reports::{ActiveStatement, Database, DatabaseFile, Metadata, NodeStatus};
+pub use reports::DatabaseInfo;
 pub use retry::RetryPolicy;
-#[doc(hidden)]
-pub use retry::{AttemptError, Attempts, RetryOn};
-#[doc(hidden)]
-pub use roster::{Identity, LocalNode, Roster};
 pub use row::{ColumnIndex, FromRow, Row};
-#[doc(hidden)]
-pub use rows::local;
 pub use rows::{Column, Rows};
 pub use session::{Done, InterruptHandle, Session};
 pub use statement::Statement;
-pub use store::{FileStore, MemStore, Member, NodeStore};
+pub use store::{MemStore, Member, NodeStore};
 pub use transaction::batch::{Batch, BatchResults, Step};
 pub use transaction::{Transaction, TxMode};
-#[expect(deprecated, reason = "for programs written for earlier releases")]
-pub use value::FromValueError;
 #[cfg(feature = "serde_json")]
 pub use value::json::Json;
 pub use value::{ConversionError, FromValue, Parameter, ToValue, Value, ValueRef};

@@ -27,7 +27,7 @@ pub struct DatabaseFile {
 
 /// A database of a cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Database {
+pub struct DatabaseInfo {
     /// Name of the database.
     pub name: String,
     /// Size in bytes.
@@ -56,7 +56,6 @@ pub struct NodeStatus {
     /// The node has lost its log, and will not vote until it has caught up from a leader.
     pub has_no_vote: bool,
     /// The node's detailed report. Empty if the node runs a release that does not send one.
-    #[cfg_attr(doc, doc(hidden))]
     pub report: NodeReport,
 }
 

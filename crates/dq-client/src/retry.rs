@@ -4,8 +4,8 @@ use std::time::{Duration, Instant};
 
 use dq_wire::codes::{AUTH, TOOBIG};
 
-use crate::Obstacle;
 use crate::error::{Error, ErrorKind, Outcome, Result};
+use crate::obstacle::Obstacle;
 
 /// The failures that a client retries. These are all the differences between dq's clients.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -22,13 +22,13 @@ use dq_wire::header::{identity_succeeds, is_identity};
 use dq_wire::{Request, Response, Role};
 
 use self::absence::Absence;
-use crate::Obstacle;
 use crate::cluster::protocol_error;
 use crate::config::Config;
 use crate::conn::Conn;
 use crate::error::{Error, ErrorKind, Result};
 use crate::leader::deadline;
 use crate::names::OldAddresses;
+use crate::obstacle::Obstacle;
 use crate::store::{MemStore, Member, NodeStore};
 
 /// The high and low 64 bits of a cluster's identity.
@@ -98,7 +98,7 @@ struct State {
     absence: Option<Absence>,
     /// When a server last listed the members.
     refreshed: Option<Instant>,
-    /// When the members were last passed to [`Names::look_ahead`](crate::Names::look_ahead), unless they have changed since.
+    /// When the members were last passed to [`Names::look_ahead`](crate::names::Names::look_ahead), unless they have changed since.
     looked_ahead: Option<Instant>,
     is_unsaved: bool,
     is_surveying: bool,

@@ -283,7 +283,7 @@ impl Batch {
         self.cells.clear();
         self.rows = 0;
         let mut row = Vec::with_capacity(self.columns.len());
-        while rows.next_row(&mut row)? {
+        while rows.next_row(&mut row).map_err(Error::malformed)? {
             self.rows += 1;
             let cell = |&value| Cell::of(value, |bytes| Span::of(bytes, body));
             self.cells.extend(row.iter().map(cell));

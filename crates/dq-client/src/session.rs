@@ -39,6 +39,7 @@ use transactions::rolled_back;
 
 /// The result of a statement that returns no rows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Done {
     /// The rowid of the most recent INSERT on this session. Other statements do not reset it.
     pub last_insert_id: i64,
@@ -95,7 +96,7 @@ impl InterruptHandle {
 
     /// Closes the session's connection if the interrupted statement is still running. The waiting call fails with
     /// [`Outcome::Unknown`]: the server aborts a read, but may still commit a write.
-    #[cfg_attr(doc, doc(hidden))]
+    #[doc(hidden)]
     pub fn give_up(&self) {
         self.interrupt.give_up(self.generation);
     }
@@ -310,7 +311,7 @@ impl Session {
     }
 
     /// Returns whether the server has closed the idle connection, as far as the socket's state shows.
-    #[cfg_attr(doc, doc(hidden))]
+    #[doc(hidden)]
     pub fn is_stale(&self) -> bool {
         self.conn.is_stale()
     }
@@ -363,7 +364,7 @@ impl Session {
         let schema = params_schema(values.len());
         self.scratch.clear();
         encode_params(&mut self.scratch, values, schema);
-        let params = WireParams::decode(&self.scratch, schema)?;
+        let params = WireParams::decode(&self.scratch, schema).map_err(Error::malformed)?;
         self.conn.send(&match call {
             Call::ExecSql(sql) => Request::ExecSql { db: 0, sql, params },
             Call::QuerySql(sql) => Request::QuerySql { db: 0, sql, params },

@@ -6,8 +6,8 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 use std::{io, thread};
 
-use dq_client::Roster;
-use dq_client::pages::{PageClient, Reads};
+use dq_client::internals::Roster;
+use dq_client::internals::pages::{PageClient, Reads};
 use dq_os::lock;
 use dq_sqlite_vfs::{Cache, Error, PAGE_SIZE, Session, Source, VersionId};
 use fuser::{Errno, INodeNo};
@@ -147,7 +147,7 @@ impl Cluster {
         let names = match self.reads {
             Reads::Local => self.client.local_database_names()?,
             // The second attempt waits for the next leader.
-            Reads::Linearizable => self
+            _ => self
                 .leader
                 .database_names()
                 .or_else(|_| self.leader.database_names())?,

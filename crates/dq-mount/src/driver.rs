@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
-use dq_client::pages::LockOwner;
+use dq_client::internals::pages::LockOwner;
 use dq_sqlite_vfs::{Error, NOT_COMMITTED, has_jdbc};
 use dq_wire::codes::{AUTH, FULL, is_busy};
 

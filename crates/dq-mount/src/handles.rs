@@ -4,10 +4,11 @@ use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 
+use dq_os::lock;
 use fuser::{Errno, FileHandle, FopenFlags, ReplyDirectory, ReplyEmpty, ReplyOpen};
 
+use crate::Result;
 use crate::local::Entries;
-use crate::{Result, lock};
 
 pub struct Handles<T>(Mutex<HashMap<FileHandle, T>>);
 

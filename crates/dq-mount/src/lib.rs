@@ -47,7 +47,6 @@ mod filesystem;
 #[doc(hidden)]
 pub mod handles;
 mod inode;
-#[doc(hidden)]
 pub mod local;
 mod local_locks;
 mod lock_reaper;
@@ -62,7 +61,6 @@ mod view;
 
 pub use copies::is_copy;
 pub use mount::{Mount, Options, Supervisor, clean_up};
-#[doc(hidden)]
 pub use mount::{REQUIREMENTS, config, mounts};
 
 /// A request is served by the thread that receives it, unless too many are waiting for the cluster.

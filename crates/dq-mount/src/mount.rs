@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::{fs, io, thread};
 
-use dq_client::Roster;
-use dq_client::pages::Reads;
+use dq_client::internals::Roster;
+use dq_client::internals::pages::Reads;
 use fuser::{MountOption, Session, SessionACL, SessionUnmounter};
 
 use crate::cluster::Cluster;

@@ -597,8 +597,12 @@ mod tests {
             prefix: String::new(),
             cache_pages: 16,
         };
-        let cluster =
-            Cluster::new(options, dq_client::Roster::new([""; 0]), Arc::new(Silent)).unwrap();
+        let cluster = Cluster::new(
+            options,
+            dq_client::internals::Roster::new([""; 0]),
+            Arc::new(Silent),
+        )
+        .unwrap();
         lock(&cluster.add("app").unwrap().status).is_stored = true;
         Tree::new(cluster, Local::new(directory).unwrap(), Arc::default())
     }

@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use clap::Args;
 use clap::builder::BoolishValueParser;
-use dq_client::{Cluster, Config, ErrorKind, Member, Obstacle, Roster};
+use dq_client::internals::{Obstacle, Roster};
+use dq_client::{Cluster, Config, ErrorKind, Member};
 use dq_server::{TlsConfig, TlsError};
 
 use crate::Result;
@@ -128,7 +129,7 @@ pub(crate) fn with_connection_advice(error: Box<dyn Error>) -> Box<dyn Error> {
 
 /// Returns the default settings of a command's client.
 pub(crate) fn for_command() -> Config {
-    Config::new().names(dq_client::Names::patient())
+    Config::new().names(dq_client::internals::Names::patient())
 }
 
 /// Sets all of a client's timeouts to [`REQUEST_TIMEOUT`].

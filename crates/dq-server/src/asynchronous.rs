@@ -10,7 +10,7 @@
 
 use std::time::Duration;
 
-use dq_client::local::{self, Owned, blocking};
+use dq_client::internals::local::{self, Owned, blocking};
 use dq_client::{
     AsyncConnection, AsyncPool, AsyncTransaction, Batch, BatchResults, Done, Error, ErrorKind,
     FromRow, MigrateError, Migration, Params, Result,

@@ -20,6 +20,7 @@ use dq_wire::Configuration;
 use dq_wire::disk::names::{PAGE_FILE, SnapshotName};
 
 use crate::config::Settings;
+use crate::handle::Fault;
 use crate::handle::StartError;
 use crate::io::disk::checkpoint::list::{self, Opener};
 use crate::io::disk::checkpoint::{Checkpoint, Checkpoints, hard_links, name_of};
@@ -116,20 +117,24 @@ impl Boot<'_> {
         let inspect = |found: &Analysis| {
             let inspected = self.inspect(disk, recorded, found)?;
             match found.refusal(&options) {
-                Some(refusal) => Err(refusal.into()),
+                Some(refusal) => Err(StartError::from(refusal)),
                 None => Ok((inspected, found.has_crashed, found.committed())),
             }
         };
         let (mut recovered, mut writer, ((databases, checkpoint), has_crashed, committed)) =
             match dir.recover_after(&options, inspect) {
-                Err(StartError::Snapshot(damage)) if damage.may_be_set_aside() => {
-                    match dir.recover_after(&options.without_newest_snapshot(&damage), inspect) {
-                        Err(
-                            StartError::Recover(RecoverError::Corrupt { .. })
-                            | StartError::Snapshot(_),
-                        ) => Err(StartError::Snapshot(damage)),
-                        opened => opened,
-                    }
+                Err(first)
+                    if let Some(Fault::Snapshot(damage)) = first.fault()
+                        && damage.may_be_set_aside() =>
+                {
+                    let second =
+                        dir.recover_after(&options.without_newest_snapshot(damage), inspect);
+                    second.map_err(|error| match error.fault() {
+                        Some(Fault::Recover(RecoverError::Corrupt { .. }) | Fault::Snapshot(_)) => {
+                            first
+                        }
+                        _ => error,
+                    })
                 }
                 opened => opened,
             }?;
@@ -213,10 +218,10 @@ impl Boot<'_> {
         let newest = found.snapshot.as_ref().map(name_of);
         let checkpoint = newest.filter(|name| list::is_checkpoint(disk, *name));
         let checkpoint = checkpoint.map(|name| Ok((name, list::load(disk, name, Opener::Node)?)));
-        let checkpoint = checkpoint.transpose().map_err(StartError::Snapshot)?;
+        let checkpoint = checkpoint.transpose().map_err(StartError::snapshot)?;
         let databases = match &checkpoint {
             Some((_, checkpoint)) => checkpoint.databases.clone(),
-            None => stale::initial_state(disk, analysis).map_err(StartError::Snapshot)?,
+            None => stale::initial_state(disk, analysis).map_err(StartError::snapshot)?,
         };
         match stale::find(analysis, databases.clone()) {
             Some(stale) => Err(stale.error().into()),

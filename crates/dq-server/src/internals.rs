@@ -3,27 +3,39 @@
 pub use crate::boot::damage::{Damage, Doubt, Symptom};
 pub use crate::boot::{Boot, Loaded, stale_segment};
 pub use crate::config::Settings;
-pub use crate::handle::page_memory;
+pub use crate::handle::{BOOTSTRAP_ID, FILES_RESERVED, Fault, page_memory};
 pub use crate::io::disk::{
     checkpoint, directory, lease_file, snapshot, snapshot_transfer, storage,
 };
+pub use crate::io::net::dial::{Dial, PlainDialer};
+pub use crate::io::net::listener::{BoundSocket, UnixPeers};
 pub use crate::io::net::{dial, listener};
 pub use crate::io::peer::reconnect;
 pub use crate::io::sys::{clock, threads};
 pub use crate::join::{confirmation, plan};
 pub use crate::metrics::endpoint::MetricsEndpoint;
+pub use crate::metrics::meter::Meter;
 pub use crate::metrics::text::backup_metrics_text;
 pub use crate::node::for_backups::{LastState, TermStart};
 pub use crate::node::request::restore_only::BackupLocation;
-pub use crate::offline;
 pub use crate::reader::Readers;
-pub use crate::reader::invalidation;
 pub use crate::reader::pools::idle_connections_max;
+pub use crate::reader::{invalidation, pages};
 pub use crate::sql::leaves_no_trace;
 
 /// Statement execution.
 pub mod exec {
     pub use crate::exec::{Finished, Job, Outcome, run, run_with_notice};
+}
+
+/// The values behind [`Metrics`](crate::Metrics).
+pub mod metrics {
+    pub use crate::metrics::*;
+}
+
+/// Reading the directory of a node that does not run.
+pub mod offline {
+    pub use crate::offline::*;
 }
 
 /// The decisions of repair.

@@ -109,7 +109,7 @@
 //! | `serde_json` | `dq_client::Json<T>`, for JSON columns |
 //! | `chrono`, `serde`, `time`, `uuid` | The conversions of the [client's features](dq_client#features) with these names |
 //!
-//! `program` and `s3` have no effect, and `test-util` is for dq's own tests.
+//! `test-util` is for dq's own tests.
 //!
 #![cfg_attr(not(feature = "tokio"), doc = "[`Database`]: #features")]
 //!
@@ -148,25 +148,16 @@ mod exec;
 mod handle;
 #[doc(hidden)]
 pub mod internals;
+mod io;
 mod join;
-pub mod metrics;
+mod metrics;
 mod node;
+mod offline;
+mod reader;
 mod repair;
 mod sql;
 mod statement_lru;
 mod transaction;
-
-// Hidden but public, because applications written before 0.1 may use these paths.
-#[doc(hidden)]
-pub mod io;
-#[doc(hidden)]
-pub mod offline;
-#[doc(hidden)]
-pub mod reader;
-#[doc(hidden)]
-pub mod roles {
-    pub use crate::config::RoleTargets;
-}
 
 #[cfg(feature = "tokio")]
 pub use asynchronous::{AsyncReader, Database};
@@ -174,17 +165,11 @@ pub use config::RoleTargets;
 /// Errors, parameters, rows and migrations.
 pub use dq_client;
 pub use dq_raft::ReadMode;
-pub use dq_tls::{Peer, TlsConfig, TlsError};
+pub use dq_tls::{TlsConfig, TlsError};
 pub use dq_vfs::{Extension, ExtensionInit, use_sqlite_exclusively};
-#[doc(hidden)]
-pub use handle::page_memory;
-pub use handle::{
-    BOOTSTRAP_ID, FILES_RESERVED, Node, NodeBuilder, StartError, StopError, TemporaryCluster,
-};
-pub use io::net::dial::{Dial, PlainDialer};
-pub use io::net::listener::{BindAddr, BoundSocket, UnixPeers};
+pub use handle::{Node, NodeBuilder, StartCause, StartError, StopError, TemporaryCluster};
+pub use io::net::listener::BindAddr;
 pub use metrics::Metrics;
-pub use metrics::meter::Meter;
 pub use node::Status;
 #[cfg(feature = "tokio")]
 pub use reader::WatchStream;

@@ -15,6 +15,7 @@ use dq_raft::{
     Bounds, Compression, DataDir, DiskError, DiskOp, OpenError, Options, ReadMode, RecoverError,
     RecoverOptions, SnapshotError,
 };
+use dq_server::internals::Fault;
 use dq_server::internals::node::read_confirmation::NoReadIndex;
 use dq_server::internals::node::{self, Input};
 use dq_server::internals::plan::LocalNode;
@@ -222,7 +223,7 @@ impl Process {
         let StartArgs {
             local_node, plan, ..
         } = command;
-        let dir = DataDir::with_disk(disk.clone()).map_err(StartError::Directory)?;
+        let dir = DataDir::with_disk(disk.clone()).map_err(StartError::directory)?;
         let heartbeat_ms = plan.heartbeat_ms / command.options.divisor;
         let boot = Boot {
             path: "data".as_ref(),
@@ -351,10 +352,12 @@ impl From<StartError> for BootError {
         let text = error.to_string();
         match error {
             StartError::Foreign(_) => BootError::Foreign(text),
-            StartError::Directory(OpenError::Disk(error))
-            | StartError::Recover(RecoverError::Disk(error))
-            | StartError::Snapshot(SnapshotError::Disk(error))
-                if !error.is_unreadable() =>
+            _ if let Some(
+                Fault::Directory(OpenError::Disk(error))
+                | Fault::Recover(RecoverError::Disk(error))
+                | Fault::Snapshot(SnapshotError::Disk(error)),
+            ) = error.fault()
+                && !error.is_unreadable() =>
             {
                 BootError::Disk(text)
             }

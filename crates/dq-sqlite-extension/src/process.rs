@@ -2,7 +2,7 @@
 //! changing the cache.
 
 use crate::settings::{self, Settings};
-use dq_client::pages::PageClient;
+use dq_client::internals::pages::PageClient;
 use dq_os::fork::Owner;
 use dq_sqlite_vfs::{Cache, Error, Session};
 use std::ptr;

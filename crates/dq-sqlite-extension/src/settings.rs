@@ -1,6 +1,7 @@
 //! The environment variables. An empty one counts as unset.
 
-use dq_client::{Config, Rights, Roster, TlsConfig};
+use dq_client::internals::Roster;
+use dq_client::{Config, Rights, TlsConfig};
 use dq_sqlite_vfs::environment::{self, number, variable};
 use dq_sqlite_vfs::{Error, Reads};
 use dq_wire::codes::CANTOPEN;

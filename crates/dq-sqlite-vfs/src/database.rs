@@ -14,7 +14,7 @@
 //! sometimes it even drops the error. Inside an explicit transaction, failures are therefore reported
 //! with codes that leave it open for the application's ROLLBACK.
 
-use dq_client::pages::Content;
+use dq_client::internals::pages::Content;
 use dq_wire::sqlite_header;
 use dq_wire::wal::Location;
 

@@ -73,13 +73,11 @@
 
 mod cache;
 mod database;
-#[doc(hidden)]
 pub mod environment;
 mod ffi;
 mod first_page;
 mod mounted;
 mod names;
-#[doc(hidden)]
 pub mod originals;
 mod read_ahead;
 mod session;
@@ -92,7 +90,7 @@ mod wal;
 mod wal_index;
 
 pub use cache::{CACHE_MIB, Cache};
-pub use dq_client::pages::{CommitPages, Reads};
+pub use dq_client::internals::pages::{CommitPages, Reads};
 pub use dq_wire::PAGE_SIZE;
 use dq_wire::codes;
 pub use dq_wire::codes::{LEADERSHIP_LOST as OUTCOME_UNKNOWN, NOT_LEADER as NOT_COMMITTED};

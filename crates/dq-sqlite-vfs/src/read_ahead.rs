@@ -3,7 +3,7 @@
 //! Blocks are aligned, so they serve a scan in any direction, and they double while misses fall near recent blocks. Once
 //! the cache is full, pages may be evicted unread, so blocks then only grow if enough of them is used.
 
-use dq_client::pages::READ_PAGES_MAX;
+use dq_client::internals::pages::READ_PAGES_MAX;
 use std::collections::VecDeque;
 use std::ops::RangeInclusive;
 

@@ -4,7 +4,7 @@ use crate::cache::{Cache, View};
 use crate::read_ahead::ReadAhead;
 use crate::source::convert;
 use crate::{CommitPages, Error, NOT_COMMITTED, PAGE_SIZE, Pinned, Reads, Source, VersionId};
-use dq_client::pages::{LockOwner, PageClient, PageSession, Unconfirmed, Update};
+use dq_client::internals::pages::{LockOwner, PageClient, PageSession, Unconfirmed, Update};
 use std::sync::Arc;
 use std::time::Duration;
 

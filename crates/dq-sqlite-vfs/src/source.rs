@@ -1,7 +1,7 @@
 //! What the VFS needs from a cluster.
 
 use crate::{CommitPages, PAGE_SIZE, Reads, VersionId};
-use dq_client::pages::PageError;
+use dq_client::internals::pages::PageError;
 use std::fmt;
 use std::path::Path;
 use std::time::Duration;
@@ -18,6 +18,7 @@ pub struct Pinned {
 
 /// A failure, with the code that SQLite reports for it.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Error {
     /// An extended SQLite result code.
     pub code: i32,
@@ -27,6 +28,7 @@ pub struct Error {
 
 impl Error {
     /// Creates an error.
+    #[doc(hidden)]
     pub fn new(code: i32, message: impl Into<String>) -> Error {
         Error {
             code,

@@ -5,7 +5,7 @@
 //! read, delete or rename a stub. If another process has copied or renamed one, it is refused.
 
 use crate::{Error, codes};
-use dq_client::pages::{PageClient, Reads};
+use dq_client::internals::pages::{PageClient, Reads};
 use dq_client::{Config, NodeStore, Rights};
 use dq_wire::sqlite_header;
 use nix::libc;

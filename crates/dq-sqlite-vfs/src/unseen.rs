@@ -6,7 +6,7 @@
 
 use std::io::Write;
 
-use dq_client::pages::Content;
+use dq_client::internals::pages::Content;
 
 use crate::database::Connection;
 use crate::{CommitPages, Error};

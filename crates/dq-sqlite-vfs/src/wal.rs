@@ -10,7 +10,7 @@ mod storage;
 
 use crate::source::convert;
 use crate::{Error, PAGE_SIZE};
-use dq_client::pages::Content;
+use dq_client::internals::pages::Content;
 use dq_wire::wal::{self, FRAME_HEADER_SIZE, FRAME_SIZE, Location, WAL_HEADER_SIZE};
 use std::collections::BTreeMap;
 use std::path::Path;

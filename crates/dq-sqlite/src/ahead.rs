@@ -6,8 +6,8 @@
 
 use std::collections::BTreeMap;
 
-use dq_client::pages::{NumberedPage, VersionId};
-use dq_server::reader::pages::PinnedVersion;
+use dq_client::internals::pages::{NumberedPage, VersionId};
+use dq_server::internals::pages::PinnedVersion;
 use dq_vfs::{Page, PageNo, Version};
 
 /// The most pages that are kept, which take 16 MiB.

@@ -110,6 +110,6 @@ fn api_routines() -> Result<*const sqlite::sqlite3_api_routines, Error> {
     Ok(api)
 }
 
-fn convert(error: dq_client::pages::PageError) -> Error {
+fn convert(error: dq_client::internals::pages::PageError) -> Error {
     Error::new(error.code, error.message)
 }

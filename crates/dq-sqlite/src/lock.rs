@@ -10,9 +10,9 @@ use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use dq_client::pages::{Fenced, PageError, PageSession};
+use dq_client::internals::pages::{Fenced, PageError, PageSession};
 use dq_server::Node;
-use dq_server::reader::pages::PageReader;
+use dq_server::internals::pages::PageReader;
 use dq_wire::lease::{self, Fence};
 use libsqlite3_sys::{SQLITE_FULL, SQLITE_NOMEM};
 

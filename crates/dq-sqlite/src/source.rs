@@ -8,10 +8,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
-use dq_client::pages::{PageSession, Unconfirmed, VersionId};
+use dq_client::internals::pages::{PageSession, Unconfirmed, VersionId};
 use dq_server::Node;
 use dq_server::internals::Readers;
-use dq_server::reader::pages::{PageReader, PinnedVersion};
+use dq_server::internals::pages::{PageReader, PinnedVersion};
 use dq_sqlite_vfs::{CommitPages, Error, PAGE_SIZE, Parameters, Pinned, Provider, Source};
 use dq_vfs::Version;
 

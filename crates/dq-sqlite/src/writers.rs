@@ -8,9 +8,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use dq_client::pages::{NumberedPage, OwnNode, PageClient, PageSession, Update, VersionId};
+use dq_client::internals::pages::{
+    NumberedPage, OwnNode, PageClient, PageSession, Update, VersionId,
+};
 use dq_os::lock;
-use dq_server::reader::pages::{PageReader, PinnedVersion};
+use dq_server::internals::pages::{PageReader, PinnedVersion};
 use dq_vfs::{PAGE_SIZE, Page, PageNo, Version};
 
 use crate::ahead::{AHEAD_PAGES_MAX, Ahead, Pages, copy, id_of};

@@ -237,6 +237,7 @@ impl TlsConfig {
     }
 
     /// Returns the rights that the own certificate states: all if it states none, and none if they are malformed.
+    #[doc(hidden)]
     pub fn rights(&self) -> Rights {
         match peer::stated_rights(&self.loaded().credentials.chain[0]) {
             Ok(stated) => stated.unwrap_or_else(Rights::all),
@@ -264,6 +265,7 @@ impl TlsConfig {
     ///
     /// # Errors
     /// The certificate is from another CA, has expired or been revoked, lacks the required usage, or states rights.
+    #[doc(hidden)]
     pub fn check_node(&self) -> Result<(), TlsError> {
         let loaded = self.loaded();
         if self.0.files.requires_rights && !loaded.verifier.can_identify_nodes() {
@@ -284,6 +286,7 @@ impl TlsConfig {
     ///
     /// # Errors
     /// The certificate is from another CA, has expired, or lacks the required usage.
+    #[doc(hidden)]
     pub fn check_client(&self) -> Result<(), TlsError> {
         let loaded = self.loaded();
         let (verifier, chain) = (&loaded.verifier, &loaded.credentials.chain);
@@ -297,7 +300,7 @@ impl TlsConfig {
     ///
     /// # Errors
     /// The certificate is for clients only, or lacks the name.
-    #[cfg_attr(true, doc(hidden))]
+    #[doc(hidden)]
     pub fn check_peer_node(&self, connection: &CommonState) -> Result<(), TlsError> {
         let chain = connection.peer_certificates().unwrap_or_default();
         self.verifier()
@@ -306,11 +309,13 @@ impl TlsConfig {
     }
 
     /// Returns the configuration for accepting connections.
+    #[doc(hidden)]
     pub fn server(&self) -> Arc<ServerConfig> {
         Arc::clone(&self.loaded().server.with_all_groups)
     }
 
     /// Like [`TlsConfig::server`], but clients may connect without a certificate. One that is presented must be valid.
+    #[doc(hidden)]
     pub fn server_with_optional_certificate(&self) -> Arc<ServerConfig> {
         Arc::clone(
             &self
@@ -322,7 +327,7 @@ impl TlsConfig {
 
     /// Like [`TlsConfig::server`] or [`TlsConfig::server_with_optional_certificate`], but takes the key exchange group
     /// that this client prefers, which saves a round trip. An [`Acceptor`](crate::Acceptor) reads `hello` from the client.
-    #[cfg_attr(true, doc(hidden))]
+    #[doc(hidden)]
     pub fn server_for(
         &self,
         hello: &ClientHello<'_>,
@@ -340,6 +345,7 @@ impl TlsConfig {
     ///
     /// # Errors
     /// Its certificate has been revoked, or its CA removed, since the handshake began.
+    #[doc(hidden)]
     pub fn peer(&self, connection: &CommonState) -> Result<Option<Peer>, TlsError> {
         let Some(chain @ [own, ..]) = connection.peer_certificates() else {
             return Ok(None);
@@ -360,6 +366,7 @@ impl TlsConfig {
     }
 
     /// Returns whether a peer's certificate has been revoked, or its CA or secret has been removed.
+    #[doc(hidden)]
     pub fn is_revoked(&self, peer: &Peer) -> bool {
         self.trust().withdraws_chain(&peer.chain, peer.since)
     }
@@ -371,6 +378,7 @@ impl TlsConfig {
     }
 
     /// Returns the configuration for opening connections.
+    #[doc(hidden)]
     pub fn client(&self) -> Arc<ClientConfig> {
         Arc::clone(&self.loaded().client)
     }
@@ -393,6 +401,7 @@ impl TlsConfig {
     ///
     /// Warnings are logged 30 days, 7 days and one day in advance, provided that this is called or connections are
     /// made.
+    #[doc(hidden)]
     pub fn expiries(&self) -> Vec<Expiry> {
         self.state().expiry.expiries()
     }

@@ -57,7 +57,6 @@ mod trust;
 mod verify;
 
 pub use config::{TlsConfig, TlsError};
-#[doc(hidden)]
 pub use environment::is_insecure_in_env;
 pub use expiry::Expiry;
 pub use explain::{cause, explain, is_tls};
@@ -67,10 +66,8 @@ pub use rustls::server::Acceptor;
 pub use rustls::{
     AlertDescription, CertificateError, ClientConnection, Connection, Error, ServerConnection,
 };
-#[doc(hidden)]
 pub use secret::Secret;
 pub use session::Session;
-#[doc(hidden)]
 pub use trust::Trust;
 
 /// Returns the cryptography that rustls uses.

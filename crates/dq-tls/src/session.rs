@@ -42,7 +42,7 @@ impl TlsConfig {
     /// # Errors
     /// The handshake fails or takes longer than `timeout`. In TLS 1.3 the server may still reject our certificate
     /// afterwards, which makes the first read fail.
-    #[cfg_attr(true, doc(hidden))]
+    #[doc(hidden)]
     pub fn connect(
         &self,
         address: &str,

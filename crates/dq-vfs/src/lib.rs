@@ -65,20 +65,16 @@ compile_error!(
 );
 
 mod connection;
-mod deprecated;
 mod ffi;
 mod functions;
 mod pages;
 mod sqlite;
-#[doc(hidden)]
 pub mod sqlite_file;
 mod version;
 
 pub use connection::shared::{Deadline, Notice};
 pub use connection::temp::TempStore;
 pub use connection::{Access, Write, WriteSet};
-#[allow(deprecated)]
-pub use deprecated::{Place, Ration, Turns};
 pub use ffi::alloc::{MemoryBudget, Permit, large_value_bytes};
 pub use ffi::process::{
     Extension, ExtensionInit, check_sqlite, is_single_threaded, sqlite_version,

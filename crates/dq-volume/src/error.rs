@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::{fmt, io};
 
-use dq_client::RetryOn;
+use dq_client::internals::RetryOn;
 use dq_wire::codes::CORRUPT;
 
 /// The result of an operation on a volume.

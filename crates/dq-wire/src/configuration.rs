@@ -45,7 +45,7 @@ impl fmt::Display for Role {
 
 impl Role {
     /// Returns the role for a code of the client protocol.
-    #[cfg_attr(true, doc(hidden))]
+    #[doc(hidden)]
     pub fn from_wire(code: u64) -> Option<Role> {
         match code {
             0 => Some(Role::Voter),
@@ -56,7 +56,7 @@ impl Role {
     }
 
     /// Returns the role's code in the client protocol.
-    #[cfg_attr(true, doc(hidden))]
+    #[doc(hidden)]
     pub fn to_wire(self) -> u64 {
         match self {
             Role::Voter => 0,
@@ -66,7 +66,7 @@ impl Role {
     }
 
     /// Returns the role for a code in Raft's numbering.
-    #[cfg_attr(true, doc(hidden))]
+    #[doc(hidden)]
     pub fn from_raft(code: u8) -> Option<Role> {
         match code {
             0 => Some(Role::Standby),
@@ -77,7 +77,7 @@ impl Role {
     }
 
     /// Returns the role's code in Raft's numbering.
-    #[cfg_attr(true, doc(hidden))]
+    #[doc(hidden)]
     pub fn to_raft(self) -> u8 {
         match self {
             Role::Standby => 0,

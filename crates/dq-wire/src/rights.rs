@@ -45,7 +45,7 @@ pub enum Right<'a> {
 
 impl Right<'_> {
     /// Returns the error message for a client that lacks this right.
-    #[cfg_attr(true, doc(hidden))]
+    #[doc(hidden)]
     pub fn refusal(self) -> String {
         format!("{REFUSAL_PREFIX}{self}")
     }
@@ -138,6 +138,7 @@ impl Rights {
     ///
     /// # Errors
     /// The URI is not one of the forms in the [module documentation](self).
+    #[doc(hidden)]
     pub fn with_uri(self, uri: &[u8]) -> Result<Rights, MalformedRight> {
         let malformed = || MalformedRight(uri.to_vec());
         if !Rights::is_uri(uri) {
@@ -157,13 +158,14 @@ impl Rights {
     }
 
     /// Returns whether a URI is meant to state a right, even if it is malformed.
-    #[cfg_attr(true, doc(hidden))]
+    #[doc(hidden)]
     pub fn is_uri(uri: &[u8]) -> bool {
         let scheme = uri.get(..SCHEME.len());
         scheme.is_some_and(|scheme| scheme.eq_ignore_ascii_case(SCHEME))
     }
 
     /// Returns the URIs that state these rights.
+    #[doc(hidden)]
     pub fn uris(&self) -> Vec<String> {
         let uri = |level, name: &str| match level {
             Level::None => None,
@@ -188,22 +190,26 @@ impl Rights {
     }
 
     /// Returns the databases on which the set grants more than on all others.
+    #[doc(hidden)]
     pub fn databases(&self) -> impl Iterator<Item = &[u8]> {
         self.databases.keys().map(Vec::as_slice)
     }
 
     /// Returns whether everything is allowed.
+    #[doc(hidden)]
     pub fn is_all(&self) -> bool {
         self.everywhere == Level::Admin
     }
 
     /// Returns whether every database may be read.
+    #[doc(hidden)]
     pub fn reads_all(&self) -> bool {
         self.everywhere >= Level::Read
     }
 
     /// Returns the rights that are in both sets.
     #[must_use]
+    #[doc(hidden)]
     pub fn intersection(&self, other: &Rights) -> Rights {
         let both = Rights::none().raise_everywhere(self.everywhere.min(other.everywhere));
         let names = self.databases.keys().chain(other.databases.keys());

@@ -73,7 +73,7 @@ pub enum ValueRef<'a> {
 
 impl<'a> ValueRef<'a> {
     /// Returns its type.
-    #[cfg_attr(true, doc(hidden))]
+    #[doc(hidden)]
     pub fn value_type(&self) -> ValueType {
         match self {
             ValueRef::Integer(_) => ValueType::Integer,
@@ -88,7 +88,7 @@ impl<'a> ValueRef<'a> {
     }
 
     /// Appends the value, without its type.
-    #[cfg_attr(true, doc(hidden))]
+    #[doc(hidden)]
     pub fn encode(&self, out: &mut Vec<u8>) {
         match *self {
             ValueRef::Integer(n) | ValueRef::UnixTime(n) => put_i64(out, n),
@@ -104,7 +104,7 @@ impl<'a> ValueRef<'a> {
     ///
     /// # Errors
     /// `Incomplete` if the value is truncated, `Malformed` for an impossible blob length.
-    #[cfg_attr(true, doc(hidden))]
+    #[doc(hidden)]
     pub fn decode(
         value_type: ValueType,
         reader: &mut Reader<'a>,
@@ -125,7 +125,7 @@ impl<'a> ValueRef<'a> {
     }
 
     /// Returns a copy that owns its bytes.
-    #[cfg_attr(true, doc(hidden))]
+    #[doc(hidden)]
     pub fn to_value(&self) -> Value {
         match *self {
             ValueRef::Integer(n) => Value::Integer(n),

@@ -5,7 +5,8 @@ use std::time::Duration;
 use dq_blackbox::servers::{Kind, Options};
 use dq_blackbox::testutil::{self, Sql, failure, voters};
 use dq_blackbox::{needs, on_both, or_return};
-use dq_client::{Cluster, ErrorKind, FileStore, MemStore, NodeStore, Outcome, RetryPolicy, Role};
+use dq_client::internals::FileStore;
+use dq_client::{Cluster, ErrorKind, MemStore, NodeStore, Outcome, RetryPolicy, Role};
 
 use super::{config, connected};
 

@@ -112,9 +112,10 @@ struct Note {
     due: Option<DateTime<Utc>>,
 }
 
-#[expect(deprecated, reason = "programs written for earlier releases use it")]
-mod with_serde {
-    dq_client::from_row!(super::Note);
+impl dq_client::FromRow for Note {
+    fn from_row(row: &dq_client::Row<'_>) -> dq_client::Result<Note> {
+        row.deserialize()
+    }
 }
 
 fn rows_become_structs(kind: Kind) {

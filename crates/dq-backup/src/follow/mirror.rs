@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use dq_client::pages::{Update, VersionId};
+use dq_client::internals::pages::{Update, VersionId};
 use dq_vfs::{PAGE_SIZE, Page, PageNo, Version};
 
 use crate::Result;

@@ -6,11 +6,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use dq_client::pages::{Observer, PageClient};
-use dq_client::{Config, Pool, Roster};
+use dq_client::internals::Roster;
+use dq_client::internals::pages::{Observer, PageClient};
+use dq_client::{Config, Pool};
 use dq_os::lock;
 use dq_raft::log::identity::ClusterId;
-use dq_server::metrics::BackupMetrics;
+use dq_server::internals::metrics::BackupMetrics;
 
 use super::mirror::Mirror;
 use crate::Result;

@@ -5,7 +5,8 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use dq_client::{Member, NodeStatus, Pool, Role};
+use dq_client::internals::NodeStatus;
+use dq_client::{Member, Pool, Role};
 use dq_os::lock;
 use dq_wire::BackupSettings;
 

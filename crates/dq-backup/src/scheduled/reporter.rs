@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex};
 use std::time::SystemTime;
 
 use dq_os::lock;
-use dq_server::metrics::BackupMetrics;
+use dq_server::internals::metrics::BackupMetrics;
 
 use super::Source;
 use crate::continuous::{Position, Run};

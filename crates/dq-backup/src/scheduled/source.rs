@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use dq_client::Pool;
 use dq_os::lock;
-use dq_server::internals::{BackupLocation, TermStart};
-use dq_server::metrics::BackupMetrics;
-use dq_server::{Meter, Node, Reader};
+use dq_server::internals::metrics::BackupMetrics;
+use dq_server::internals::{BackupLocation, Meter, TermStart};
+use dq_server::{Node, Reader};
 use dq_vfs::Version;
 use dq_wire::BackupSettings;
 

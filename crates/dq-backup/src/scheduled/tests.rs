@@ -202,7 +202,7 @@ fn healthy() -> Hook {
 }
 
 impl Process {
-    pub(crate) fn metrics(&self) -> dq_server::metrics::BackupMetrics {
+    pub(crate) fn metrics(&self) -> dq_server::internals::metrics::BackupMetrics {
         lock(&self.link.progress).metrics
     }
 

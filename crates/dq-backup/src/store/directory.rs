@@ -162,7 +162,7 @@ impl Store for Directory {
     }
 
     fn local(&self) -> Option<PathBuf> {
-        Some(self.root)
+        Some(self.root.clone())
     }
 
     fn read(&self, path: &str, _: u64, sink: Sink<'_>) -> Response<()> {

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::Command;
 
 use crate::program::Run;
-use dq_client::DatabaseFile;
+use dq_client::internals::DatabaseFile;
 
 /// Returns a database's pages from a node's dump, or `None` if there is no such database. A dump from C dqlite 1.11.1
 /// includes a WAL, which is first checkpointed with the `sqlite3` shell.

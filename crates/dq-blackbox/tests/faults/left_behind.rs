@@ -4,7 +4,7 @@ use dq_blackbox::servers::Options;
 use dq_blackbox::small_disk::{SmallDisk, fill};
 use dq_blackbox::testutil::{Sql, TIMEOUT, cluster, pool, store, wait_for};
 use dq_blackbox::{assert_contains, http, or_return};
-use dq_client::pages::{PageClient, Reads};
+use dq_client::internals::pages::{PageClient, Reads};
 use dq_client::{Config, Role};
 
 #[test]

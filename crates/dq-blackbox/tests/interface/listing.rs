@@ -4,13 +4,14 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
-use proc_macro2::{Delimiter, Group, TokenStream, TokenTree};
+use proc_macro2::TokenStream;
 use quote::ToTokens;
 use syn::{
     Attribute, Expr, Field, Fields, FnArg, ImplItem, Item, ItemImpl, ItemMacro, Pat, Signature,
     TraitItem, Type, Visibility, parse_quote,
 };
 
+use crate::macros::map_bodies;
 use crate::source::{Import, Names, Source, Target, attributes, imports, is_hidden, name_of};
 
 /// The file in a stable crate's directory that holds its listing.
@@ -185,7 +186,7 @@ impl Listing<'_> {
 
     fn add_macro(&mut self, mut item: ItemMacro) {
         item.attrs = of_interest(&item.attrs);
-        item.mac.tokens = without_bodies(item.mac.tokens);
+        item.mac.tokens = map_bodies(item.mac.tokens, |_| TokenStream::new());
         let name = item
             .ident
             .as_ref()
@@ -346,11 +347,11 @@ fn member_name(member: &ImplItem) -> String {
     }
 }
 
-/// Replaces private fields with `_`. Their presence is part of the API, because it rules out struct literals.
+/// Replaces private and hidden fields with `_`. Their presence is part of the API, because it rules out struct literals.
 fn hide_private(fields: &mut Fields) {
     let hide = |field: &mut Field| {
-        field.attrs.clear();
-        if !is_public(&field.vis) {
+        let attributes = std::mem::take(&mut field.attrs);
+        if !is_public(&field.vis) || is_hidden(&attributes) {
             field.vis = Visibility::Inherited;
             field.ty = Type::Infer(parse_quote!(_));
         }
@@ -379,21 +380,6 @@ fn clean(signature: &mut Signature) {
             }
         }
     }
-}
-
-/// Returns the rules of a macro with their patterns alone.
-fn without_bodies(rules: TokenStream) -> TokenStream {
-    let mut after_arrow = false;
-    let token = |token: TokenTree| {
-        let body = after_arrow && matches!(token, TokenTree::Group(_));
-        after_arrow = matches!(&token, TokenTree::Punct(punct) if punct.as_char() == '>');
-        if body {
-            Group::new(Delimiter::Brace, TokenStream::new()).into()
-        } else {
-            token
-        }
-    };
-    rules.into_iter().map(token).collect()
 }
 
 fn of_interest(attributes: &[Attribute]) -> Vec<Attribute> {

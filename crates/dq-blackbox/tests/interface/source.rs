@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use syn::{Attribute, Item, ItemMod, UseTree};
+use syn::{Attribute, Item, ItemMacro, ItemMod, UseTree};
+
+use crate::macros;
 
 /// The names of the modules from the crate's root to an item or module.
 pub(crate) type Names = Vec<String>;
@@ -34,7 +36,41 @@ impl Source {
         };
         let src = directory.join("src");
         source.read_file(&src.join("lib.rs"), &src, Names::new());
+        source.expand_macros();
         source
+    }
+
+    /// Adds what the crate's own macros write to the modules that call them.
+    fn expand_macros(&mut self) {
+        let mut written = Vec::new();
+        for module in self.modules.keys() {
+            let calls = self.macros(module).filter(|it| it.ident.is_none());
+            let calls: Vec<&ItemMacro> = calls.collect();
+            for same in
+                calls.chunk_by(|one, next| one.mac.path.get_ident() == next.mac.path.get_ident())
+            {
+                let Some(name) = same[0].mac.path.get_ident() else {
+                    continue;
+                };
+                let mut visible = (0..=module.len())
+                    .rev()
+                    .flat_map(|depth| self.macros(&module[..depth]));
+                if let Some(definition) = visible.find(|it| it.ident.as_ref() == Some(name)) {
+                    written.push((module.clone(), macros::expand(definition, same)));
+                }
+            }
+        }
+        for (module, items) in written {
+            self.modules.entry(module).or_default().extend(items);
+        }
+    }
+
+    /// Returns a module's definitions and calls of macros.
+    fn macros(&self, module: &[String]) -> impl Iterator<Item = &ItemMacro> + use<'_> {
+        self.modules[module].iter().filter_map(|item| match item {
+            Item::Macro(item) => Some(item),
+            _ => None,
+        })
     }
 
     /// Reads a module's file, and the modules below it from `directory`.

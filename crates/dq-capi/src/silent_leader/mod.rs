@@ -28,9 +28,11 @@ use std::sync::{Arc, Once};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use dq_client::{FileStore, Member, NodeStore};
+use dq_client::internals::FileStore;
+use dq_client::{Member, NodeStore};
 use dq_server::internals::threads::named_thread;
-use dq_server::{Dial, Meter, Node, Status};
+use dq_server::internals::{Dial, Meter};
+use dq_server::{Node, Status};
 use dq_wire::Role;
 use dq_wire::{Server, cluster_yaml};
 

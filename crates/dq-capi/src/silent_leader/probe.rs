@@ -11,8 +11,9 @@ use std::time::{Duration, Instant};
 
 use dq_client::Member;
 use dq_os::signals::Uninterrupted;
+use dq_server::BindAddr;
+use dq_server::internals::Dial;
 use dq_server::internals::threads::named_thread;
-use dq_server::{BindAddr, Dial};
 use dq_wire::{Header, PROTOCOL_V1, Request, Response};
 use socket2::Socket;
 

@@ -27,7 +27,7 @@ pub struct Encoded {
 
 impl Encoded {
     fn send(&self, session: &mut Session) -> Result<()> {
-        let batch = Batch::decode(&self.body, self.read_only)?;
+        let batch = Batch::decode(&self.body, self.read_only).map_err(Error::malformed)?;
         if !self.read_only {
             session.conn().want_receipt();
         }

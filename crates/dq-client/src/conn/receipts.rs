@@ -122,7 +122,7 @@ impl Conn {
             }
             Err(cause) => return Err(error.unresolved(&cause)),
         };
-        match Resolution::decode(&body)? {
+        match Resolution::decode(&body).map_err(Error::malformed)? {
             Resolution::Unknown => Err(error),
             Resolution::NotCommitted => Err(error.not_committed()),
             Resolution::Committed([]) => {

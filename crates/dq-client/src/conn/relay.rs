@@ -218,7 +218,11 @@ impl Relay {
                     return Err(error);
                 }
             }
-            let reply = conn.protocol.raw_reply()?.expect("a message has arrived");
+            let reply = conn
+                .protocol
+                .raw_reply()
+                .map_err(Error::malformed)?
+                .expect("a message has arrived");
             let mut start = out.len();
             if std::mem::take(&mut exchange.is_within_message) {
                 out.extend_from_slice(reply.body);

@@ -14,9 +14,9 @@ use super::{
     CommitPages, PATIENCE, PATIENCE_PER_PAGE, PageError, PageSession, is_rejection, is_transient,
     lost_connection, new_commit_id, within_transaction,
 };
-use crate::Obstacle;
 use crate::conn::Conn;
 use crate::error::{Error, ErrorKind};
+use crate::obstacle::Obstacle;
 
 /// The most pages in one request, which keeps it below the smallest request limit of a node.
 const PAGES_PER_REQUEST: usize = 128;

@@ -11,6 +11,7 @@ use dq_wire::pages::SEEN_UNKNOWN;
 
 /// Which version a read transaction starts from.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Reads {
     /// One that includes every write acknowledged so far.
     #[default]
@@ -21,6 +22,7 @@ pub enum Reads {
 
 impl Reads {
     /// Returns the name by which users choose the mode.
+    #[doc(hidden)]
     pub fn name(self) -> &'static str {
         match self {
             Reads::Linearizable => "linearizable",

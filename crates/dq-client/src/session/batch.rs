@@ -13,7 +13,8 @@ impl Session {
     /// The error of the request, or that of the first script that fails.
     #[doc(hidden)]
     pub fn execute_encoded(&mut self, body: &[u8]) -> Result<()> {
-        self.conn.send_batch(&Batch::decode(body, false)?)?;
+        self.conn
+            .send_batch(&Batch::decode(body, false).map_err(Error::malformed)?)?;
         let (_, error) = self.conn.receive_results().and_then(count)?;
         error.map_or(Ok(()), Err)
     }
@@ -53,7 +54,11 @@ impl Session {
             batch::put_script(&mut body, sql.as_bytes(), []);
         }
         let first = Script::new(statements.first().unwrap_or(&""));
-        self.start(&first, Call::Batch(&Batch::decode(&body, false)?), &[])?;
+        self.start(
+            &first,
+            Call::Batch(&Batch::decode(&body, false).map_err(Error::malformed)?),
+            &[],
+        )?;
         let ran = self.conn.receive_results().and_then(count);
         match ran {
             Ok((count, Some(error))) => Ok(Some((count, Some(self.fail(error))))),
@@ -70,7 +75,7 @@ impl Session {
 fn count(results: Results<'_>) -> Result<(usize, Option<Error>)> {
     let mut count = 0;
     for result in results {
-        if let (ScriptResult::Failed { code, message, .. }, _) = result? {
+        if let (ScriptResult::Failed { code, message, .. }, _) = result.map_err(Error::malformed)? {
             return Ok((count, Some(Error::failure(code, message))));
         }
         count += 1;

@@ -128,10 +128,6 @@ impl From<Value> for Parameter<'_> {
     }
 }
 
-/// The former name of [`ConversionError`].
-#[deprecated(note = "renamed to ConversionError")]
-pub type FromValueError = ConversionError;
-
 /// An error converting between a SQL value and a Rust type.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConversionError {

@@ -1,7 +1,7 @@
 //! Rows that are read into structs with `#[derive(FromRow)]`.
 
 use dq_client::ValueRef::{Integer, Null, Text};
-use dq_client::local::LocalRow;
+use dq_client::internals::local::LocalRow;
 use dq_client::{ErrorKind, FromRow, Result, ValueRef};
 
 fn read<T: FromRow>(columns: &[(&str, ValueRef<'_>)]) -> Result<T> {

@@ -5,9 +5,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use dq_client::{
-    Cluster, Config, ErrorKind, MemStore, Migration, NodeReport, Outcome, Pool, RetryPolicy, TxMode,
+    Cluster, Config, ErrorKind, MemStore, Migration, Outcome, Pool, RetryPolicy, TxMode,
 };
-use dq_wire::{Request, Response, RowsEncoder, RowsEnd, ValueRef};
+use dq_wire::{NodeReport, Request, Response, RowsEncoder, RowsEnd, ValueRef};
 
 use crate::fake::{
     Action, FakeServer, Fixed, LEADERSHIP_LOST, NOT_LEADER, TIMEOUT, config, failure,

@@ -4,10 +4,9 @@ use std::net::TcpListener;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use dq_client::pages::PageClient;
-use dq_client::{
-    Cluster, Config, ErrorKind, Identity, LocalNode, MemStore, Member, Pool, Result, Role, Roster,
-};
+use dq_client::internals::pages::PageClient;
+use dq_client::internals::{Identity, LocalNode, Roster};
+use dq_client::{Cluster, Config, ErrorKind, MemStore, Member, Pool, Result, Role};
 use dq_wire::response::ServerEntry;
 use dq_wire::{Request, Response};
 

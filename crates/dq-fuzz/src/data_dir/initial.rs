@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::OnceLock;
 
 use dq_raft::log::plan::FileOp;
-use dq_server::BOOTSTRAP_ID;
+use dq_server::internals::BOOTSTRAP_ID;
 
 use crate::harness::{Harness, Setup, exec};
 

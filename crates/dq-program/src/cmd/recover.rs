@@ -9,7 +9,8 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
 use clap::Args;
-use dq_client::{Cluster, MemStore, Names, OldAddresses};
+use dq_client::internals::{Names, OldAddresses};
+use dq_client::{Cluster, MemStore};
 use dq_raft::log::check::StartReport;
 use dq_raft::log::data_dir::check_members;
 use dq_raft::log::rebuild::Rebuild;

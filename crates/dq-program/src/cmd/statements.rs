@@ -5,7 +5,8 @@ use std::io::{self, Write};
 use std::str::FromStr;
 
 use clap::{Args, Subcommand};
-use dq_client::{ActiveStatement, Cluster, Member};
+use dq_client::internals::ActiveStatement;
+use dq_client::{Cluster, Member};
 use serde::Serialize;
 
 use crate::connect::Target;

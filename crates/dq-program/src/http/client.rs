@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 
 use dq_os::lock;
-use dq_server::Peer;
+use dq_tls::Peer;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 

@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use dq_client::{Cluster, Config, KeptConnection, Member, Role};
-use dq_server::internals::Readers;
-use dq_server::{Meter, Metrics};
+use dq_client::internals::KeptConnection;
+use dq_client::{Cluster, Config, Member, Role};
+use dq_server::Metrics;
+use dq_server::internals::{Meter, Readers};
 use hyper::StatusCode;
 use serde::Serialize;
 use tokio::task::spawn_blocking;

@@ -38,8 +38,8 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use dq_client::{Cluster, Config};
-use dq_server::internals::{idle_connections_max, listener};
-use dq_server::{FILES_RESERVED, Node, TlsConfig};
+use dq_server::internals::{FILES_RESERVED, idle_connections_max, listener};
+use dq_server::{Node, TlsConfig};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
 pub(crate) use self::auth::{COSTS, PASSWORD_MAX, fits_bcrypt};

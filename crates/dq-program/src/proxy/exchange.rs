@@ -4,8 +4,9 @@ use std::net::SocketAddr;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use dq_client::relay::{Commits, Relay, Route};
-use dq_client::{Error, ErrorKind, RetryOn};
+use dq_client::internals::RetryOn;
+use dq_client::internals::relay::{Commits, Relay, Route};
+use dq_client::{Error, ErrorKind};
 use dq_wire::{Header, Request, Response, RowsEncoder, RowsEnd};
 
 use super::client::Client;

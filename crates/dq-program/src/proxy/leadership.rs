@@ -7,8 +7,8 @@ use std::sync::{Condvar, Mutex, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use dq_client::relay::Route;
-use dq_client::{Identity, Obstacle};
+use dq_client::internals::relay::Route;
+use dq_client::internals::{Identity, Obstacle};
 use dq_os::lock;
 
 use crate::connect::with_connection_advice;

@@ -35,7 +35,7 @@ use std::thread;
 use std::time::Duration;
 
 use clap::Args;
-use dq_client::relay::Route;
+use dq_client::internals::relay::Route;
 use dq_client::{Cluster, Config};
 use dq_server::internals::{dial, listener};
 use nix::sys::signal::Signal;

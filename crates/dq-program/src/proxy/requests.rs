@@ -3,7 +3,7 @@
 use std::io::{self, Read};
 use std::net::SocketAddr;
 
-use dq_client::relay::{Commits, Route};
+use dq_client::internals::relay::{Commits, Route};
 use dq_wire::codes::wire::{BUSY, CANTOPEN, ERROR, MISUSE, NOTFOUND, PARSE, PROTOCOL};
 use dq_wire::header::{CLIENT_EXACT_REFUSALS, response_type};
 use dq_wire::pages::VFS_PAGES;

@@ -1,6 +1,6 @@
 //! What the SQL of a request does to its session's transaction, which the protocol does not tell.
 
-use dq_client::relay::Commits;
+use dq_client::internals::relay::Commits;
 use dq_wire::sql::{Effect, StatementKind, Transaction, is_deferred_begin};
 
 use crate::sql::classify::switch;

@@ -14,8 +14,9 @@ use std::rc::Rc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use dq_client::relay::{Commits, Relay};
-use dq_client::{Attempts, Error, Outcome};
+use dq_client::internals::Attempts;
+use dq_client::internals::relay::{Commits, Relay};
+use dq_client::{Error, Outcome};
 use dq_wire::codes::wire::{AUTH, CANTOPEN, ERROR};
 use dq_wire::driver::Driver;
 use dq_wire::header::{CLIENT_EXACT_REFUSALS, response_type};

@@ -15,10 +15,8 @@
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
-use dq_client::{
-    Attempts, Cluster, Connection, ErrorKind, InterruptHandle, Outcome, Pool, RetryOn, Rows,
-    Session,
-};
+use dq_client::internals::{Attempts, RetryOn};
+use dq_client::{Cluster, Connection, ErrorKind, InterruptHandle, Outcome, Pool, Rows, Session};
 use dq_os::lock;
 use dq_wire::codes::ABORT_ROLLBACK;
 

@@ -2,7 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use dq_client::{Result, RetryOn, Session};
+use dq_client::internals::RetryOn;
+use dq_client::{Result, Session};
 
 /// How long an HTTP write or a load waits at least for another client's open transaction, in ms.
 pub(crate) const BUSY_TIMEOUT_MS: u32 = 2500;

@@ -1,6 +1,7 @@
 //! Advice for the operator.
 
-use dq_client::{Member, NodeStatus, Obstacle, Role};
+use dq_client::internals::{NodeStatus, Obstacle};
+use dq_client::{Member, Role};
 use dq_raft::DiskTrouble;
 use dq_wire::raft_rpc::PAYLOAD_SIZE_MAX;
 

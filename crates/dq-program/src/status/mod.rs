@@ -6,8 +6,10 @@
 
 use std::time::{Duration, SystemTime};
 
-use dq_client::{Cluster, HostReport, Member, MemberReport, NodeStatus, Obstacle, Role};
+use dq_client::internals::{NodeStatus, Obstacle};
+use dq_client::{Cluster, Member, Role};
 use dq_raft::DiskTrouble;
+use dq_wire::{HostReport, MemberReport};
 
 mod advice;
 mod backups;

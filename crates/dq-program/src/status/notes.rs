@@ -2,7 +2,8 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use dq_client::{HostReport, Role};
+use dq_client::Role;
+use dq_wire::HostReport;
 
 use super::{MemberState, Report, name, size};
 
@@ -305,7 +306,8 @@ pub(crate) fn rough(time: Duration) -> String {
 
 #[cfg(test)]
 mod tests {
-    use dq_client::{MemberReport, NodeStatus};
+    use dq_client::internals::NodeStatus;
+    use dq_wire::MemberReport;
 
     use super::super::tests::report;
     use super::*;

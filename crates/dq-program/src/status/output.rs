@@ -3,7 +3,8 @@
 use std::fmt;
 use std::time::SystemTime;
 
-use dq_client::{Member, NodeStatus, Role};
+use dq_client::internals::NodeStatus;
+use dq_client::{Member, Role};
 
 use super::{Report, State, is, notes, size};
 

@@ -5,7 +5,8 @@
 
 use std::collections::BTreeSet;
 
-use dq_client::{Cluster, Member, NodeStatus, Obstacle};
+use dq_client::internals::{NodeStatus, Obstacle};
+use dq_client::{Cluster, Member};
 
 use super::{MemberState, Report};
 use crate::Result;

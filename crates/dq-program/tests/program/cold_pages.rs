@@ -9,7 +9,7 @@ use dq_blackbox::servers::{Kind, Options};
 use dq_blackbox::testutil::{
     Sql, TIMEOUT, cluster, lead_again, pool, start, store, voters, wait_for, wait_for_log, within,
 };
-use dq_client::pages::PageClient;
+use dq_client::internals::pages::PageClient;
 
 use crate::checkpoints::{load, options, snapshot};
 use crate::damaged_pages::damage_rows;

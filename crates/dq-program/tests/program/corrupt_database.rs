@@ -4,7 +4,7 @@ use dq_blackbox::program::{Run, dq_server};
 use dq_blackbox::servers::{Kind, Options, Server};
 use dq_blackbox::testutil::{self, Sql, TIMEOUT, check_log_is_cut, fails_with, lead_again};
 use dq_blackbox::{assert_contains, directory, needs};
-use dq_client::pages::PageClient;
+use dq_client::internals::pages::PageClient;
 use dq_client::{Cluster, Config, MemStore, Pool};
 
 const DELETE: &str = "BEGIN IMMEDIATE; PRAGMA delete_database; COMMIT";

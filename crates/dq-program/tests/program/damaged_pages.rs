@@ -16,7 +16,7 @@ use dq_blackbox::testutil::{
 use dq_blackbox::tls::{Authority, Flaw};
 use dq_blackbox::wire::{self, Wire};
 use dq_blackbox::{assert_contains, directory};
-use dq_client::pages::PageClient;
+use dq_client::internals::pages::PageClient;
 use dq_client::{Cluster, Config, FromRow, Pool, RetryPolicy, Role};
 
 use crate::checkpoints::{

@@ -1236,7 +1236,7 @@ fn removed_spare_stays_out_after_a_restart() {
 #[derive(Debug)]
 struct NoNetwork;
 
-impl dq_server::Dial for NoNetwork {
+impl dq_server::internals::Dial for NoNetwork {
     fn dial(&self, _: &str, _: Duration) -> std::io::Result<std::os::fd::OwnedFd> {
         Err(std::io::ErrorKind::ConnectionRefused.into())
     }

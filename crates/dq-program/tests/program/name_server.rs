@@ -12,7 +12,7 @@ use std::{env, fs, thread};
 use dq_blackbox::program::{Run, dq_server};
 use dq_blackbox::servers::{Kind, Options, Server, needs_system, skip};
 use dq_blackbox::testutil::{self, Sql, TIMEOUT, pool, retry, wait_for, wait_for_log};
-use dq_client::pages::PageClient;
+use dq_client::internals::pages::PageClient;
 use dq_client::{Config, ErrorKind, MemStore};
 use dq_server::{BindAddr, Node};
 use tempfile::TempDir;
@@ -370,7 +370,7 @@ fn connections_in_turn_wait_for_a_slow_name_server() {
     dns.zone().delay = Duration::from_secs(3);
     let (addresses, timeout) = (["n1", "n2", "n3"].map(address), Duration::from_secs(1));
     // The C library dials like this, and SQLite programs use the client of pages.
-    dq_client::connect_tcp(&addresses[0], timeout).expect("it connects");
+    dq_client::internals::connect_tcp(&addresses[0], timeout).expect("it connects");
     let config = Config::new().dial_timeout(timeout).acquire_timeout(timeout);
     let client = PageClient::new(config, MemStore::new(addresses));
     assert_eq!(client.local_database_names().expect("a node"), [b"app"]);

@@ -10,7 +10,7 @@ use dq_blackbox::program::{Run, dq_server};
 use dq_blackbox::servers::{Kind, Options, Server, free_address};
 use dq_blackbox::testutil::{self, Sql, TIMEOUT, pool, retry, wait_for};
 use dq_blackbox::{assert_contains, http};
-use dq_client::pages::PageClient;
+use dq_client::internals::pages::PageClient;
 use dq_client::{Config, ErrorKind, Role};
 use dq_server::Node;
 use tempfile::TempDir;

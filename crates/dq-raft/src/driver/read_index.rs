@@ -48,6 +48,7 @@ const SEQUENCE_MAX: u32 = (1 << 31) - 1;
 
 /// How a node serves reads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[non_exhaustive]
 pub enum ReadMode {
     /// A quorum confirms the leader after the read arrives. Linearizable, with no assumptions about clocks.
     #[default]

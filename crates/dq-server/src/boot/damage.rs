@@ -14,6 +14,7 @@ use dq_wire::disk::metadata::Metadata;
 use dq_wire::disk::names::{FileName, PAGE_FILE};
 use dq_wire::{Command, Configuration};
 
+use crate::handle::Fault;
 use crate::handle::StartError;
 use crate::io::disk::checkpoint::Verifier;
 use crate::join::plan::NodeView;
@@ -74,10 +75,10 @@ impl Damage {
         address: &str,
     ) -> Option<Damage> {
         let data = match symptom {
-            Symptom::Error(StartError::Recover(error)) => {
+            Symptom::Error(error) if let Some(Fault::Recover(error)) = error.fault() => {
                 Some((damage::in_log(disk, error)?, error.to_string()))
             }
-            Symptom::Error(StartError::Snapshot(error)) => {
+            Symptom::Error(error) if let Some(Fault::Snapshot(error)) = error.fault() => {
                 let file = damage::in_snapshot(disk, error).or_else(|| in_page_file(disk, error));
                 Some((file?, error.to_string()))
             }

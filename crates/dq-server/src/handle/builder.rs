@@ -9,6 +9,7 @@ use std::time::Duration;
 use dq_raft::log::writer::WriterOptions;
 use dq_raft::{ReadMode, RecoverOptions};
 use dq_tls::TlsConfig;
+use dq_vfs::Extension;
 
 use super::StartError;
 use crate::config::{RoleTargets, Settings};
@@ -49,7 +50,7 @@ pub struct NodeBuilder {
     pub(super) tls: Option<TlsConfig>,
     pub(super) insecure: Option<bool>,
     pub(super) serves_all_users: bool,
-    pub(super) extensions: Vec<dq_vfs::Extension>,
+    pub(super) extensions: Vec<Extension>,
     pub(super) search: join::Search,
     pub(super) identity: bool,
     pub(super) is_temporary: bool,
@@ -109,7 +110,7 @@ impl NodeBuilder {
     /// Sets the node's id. It must be non-zero, unique in the cluster and the same on every start. By default the node
     /// picks a random id on its first start and stores it in the directory.
     ///
-    /// With id 1 or [`BOOTSTRAP_ID`](crate::BOOTSTRAP_ID), and neither [`NodeBuilder::peers`] nor
+    /// With id 1, and neither [`NodeBuilder::peers`] nor
     /// [`NodeBuilder::join`], a node that starts in an empty directory bootstraps a new cluster and leads it
     /// immediately. Without an id this takes an extra second.
     pub fn id(mut self, id: u64) -> NodeBuilder {
@@ -118,7 +119,7 @@ impl NodeBuilder {
     }
 
     /// Configures the connections that [`Node::pool`](crate::Node::pool) opens: pool size, timeouts and retries. They
-    /// use the node's TLS settings and dialer. The default pool size is 64. The PRAGMAs of
+    /// use the node's TLS settings. The default pool size is 64. The PRAGMAs of
     /// [`Config::setup`](dq_client::Config::setup) also apply to the node's readers.
     pub fn client(mut self, client: dq_client::Config) -> NodeBuilder {
         self.client = client.or_pool_size(POOL_SIZE);
@@ -132,6 +133,7 @@ impl NodeBuilder {
     }
 
     /// Sets which processes may connect to an abstract socket. The default is those of the same user.
+    #[doc(hidden)]
     pub fn unix_peers(mut self, peers: UnixPeers) -> NodeBuilder {
         self.unix_peers = peers;
         self
@@ -219,7 +221,7 @@ impl NodeBuilder {
     /// Sets whether the log carries only the changes within each page, which saves most of its disk writes and network
     /// traffic. Use the same value on every node.
     ///
-    /// It is off by default, because C dqlite and dq up to 0.2.0 cannot read such a log. Once all nodes have been restarted
+    /// It is off by default, because C dqlite cannot read such a log. Once all nodes have been restarted
     /// without it, they remove the deltas from their logs.
     pub fn page_deltas(mut self, on: bool) -> NodeBuilder {
         self.settings.page_deltas = on;
@@ -273,20 +275,13 @@ impl NodeBuilder {
     ///
     /// Give every node the same extensions, because writes and migrations run on whichever node leads. So **ship an extension one release
     /// before the SQL that uses it**. Otherwise an old leader rejects the migration, and the first upgraded instance cannot start.
-    pub fn extension(mut self, extension: dq_vfs::Extension) -> NodeBuilder {
+    pub fn extension(mut self, extension: Extension) -> NodeBuilder {
         self.extensions.push(extension);
         self
     }
 
     /// Takes a snapshot every `threshold` entries (less often for large databases, and sooner if the disk is nearly
-    /// full), and sets [`NodeBuilder::snapshot_trailing`]. By default, snapshots follow the size of the log instead.
-    pub fn snapshots(self, threshold: u64, trailing: u64) -> NodeBuilder {
-        self.snapshot_threshold(threshold)
-            .snapshot_trailing(trailing)
-    }
-
-    /// Sets only the threshold of [`NodeBuilder::snapshots`].
-    #[doc(hidden)]
+    /// full). By default, snapshots follow the size of the log instead.
     pub fn snapshot_threshold(mut self, threshold: u64) -> NodeBuilder {
         self.settings.snapshot_threshold = Some(threshold);
         self
@@ -304,7 +299,7 @@ impl NodeBuilder {
     /// Retains only as many trailing entries as fit in the size of the snapshot, but at least `threshold` of them if
     /// those fit in 64 MiB. Followers that need older entries are sent the snapshot. By default the limit is the size
     /// of the snapshot or 64 MiB, whichever is larger.
-    #[cfg_attr(doc, doc(hidden))]
+    #[doc(hidden)]
     pub fn dynamic_trailing(mut self, on: bool) -> NodeBuilder {
         self.settings.snapshot_trailing_dynamic = on;
         self
@@ -332,7 +327,7 @@ impl NodeBuilder {
     /// are then *checkpoints*, which store only the changed pages, and a start does not read the data. The default is 1 GiB
     /// or the [memory limit](NodeBuilder::memory), whichever is less.
     ///
-    /// C dqlite and dq 0.7.0 cannot open such a directory. With `None`, the node writes no checkpoint, and replaces the one
+    /// C dqlite cannot open such a directory. With `None`, the node writes no checkpoint, and replaces the one
     /// that it starts from by an ordinary snapshot.
     pub fn checkpoint_above(mut self, bytes: Option<u64>) -> NodeBuilder {
         self.checkpoint_above = Some(bytes.unwrap_or(u64::MAX));
@@ -340,6 +335,7 @@ impl NodeBuilder {
     }
 
     /// Sets whether snapshots are compressed. On by default.
+    #[doc(hidden)]
     pub fn snapshot_compression(mut self, on: bool) -> NodeBuilder {
         self.compress = on;
         self
@@ -369,20 +365,22 @@ impl NodeBuilder {
 
     /// Sets the number of permanent threads for long statements. The default is 2. While these are busy with very long
     /// statements, extra threads are spawned for others.
+    #[doc(hidden)]
     pub fn sql_threads(mut self, count: NonZeroUsize) -> NodeBuilder {
         self.sql_threads = count;
         self
     }
 
     /// Sets the maximum number of open connections. The default is 65536. It is reduced if the open file limit would
-    /// not leave [`FILES_RESERVED`](crate::FILES_RESERVED) descriptors for the log and the other nodes.
+    /// not leave enough descriptors for the log and the other nodes.
     pub fn connections_max(mut self, count: usize) -> NodeBuilder {
         self.connections_max = count;
         self
     }
 
-    /// Sets how many file descriptors, in addition to [`FILES_RESERVED`](crate::FILES_RESERVED), the node leaves for
+    /// Sets how many file descriptors, in addition to [`FILES_RESERVED`](crate::internals::FILES_RESERVED), the node leaves for
     /// your application's own use. The default is none.
+    #[doc(hidden)]
     pub fn reserve_files(mut self, count: u64) -> NodeBuilder {
         self.files_reserved = count;
         self
@@ -395,22 +393,23 @@ impl NodeBuilder {
     /// not read large responses are disconnected, largest first. A single response is always allowed, however large.
     ///
     /// The same amount limits the schemas and statements of all sessions, and again the caches of this node's readers.
-    pub fn client_memory(mut self, bytes: usize) -> NodeBuilder {
-        self.settings.client_memory_max = bytes;
+    pub fn client_memory(mut self, bytes: u64) -> NodeBuilder {
+        self.settings.client_memory_max = usize::try_from(bytes).unwrap_or(usize::MAX);
         self
     }
 
     /// Sets the memory budget for old pages across all databases, in bytes (at least 1 MiB). The default is 256 MiB.
     /// Old pages are those that only readers of earlier versions still need. Those on the disk count only if it has less than 1 GiB free. Over budget, the oldest reader is aborted
     /// with code 10. If it is in a transaction, that is rolled back and its next request fails with the reason.
-    pub fn old_pages_memory(mut self, bytes: usize) -> NodeBuilder {
-        self.settings.old_pages_max = bytes;
+    pub fn old_pages_memory(mut self, bytes: u64) -> NodeBuilder {
+        self.settings.old_pages_max = usize::try_from(bytes).unwrap_or(usize::MAX);
         self
     }
 
     /// Sets whether the node bootstraps a new cluster when its directory is empty. On by default, but it only applies
-    /// to nodes without an [`NodeBuilder::id`] or with id 1 or [`BOOTSTRAP_ID`](crate::BOOTSTRAP_ID). Other nodes wait
+    /// to nodes without an [`NodeBuilder::id`] or with id 1 or [`BOOTSTRAP_ID`](crate::internals::BOOTSTRAP_ID). Other nodes wait
     /// to be added.
+    #[doc(hidden)]
     pub fn bootstrap(mut self, on: bool) -> NodeBuilder {
         self.bootstrap = on;
         self
@@ -466,17 +465,15 @@ impl NodeBuilder {
         self
     }
 
-    /// Enables the slow statement log, with a threshold in whole milliseconds. Slow statements are logged and listed in
-    /// [`Levels::slow_statements`](crate::metrics::Levels::slow_statements). As in
-    /// [`Counters::exec`](crate::metrics::Counters::exec), the time runs from receiving the whole request to sending
-    /// the last response. The queries of readers and watches are logged too, with the time that they ran.
+    /// Enables the slow statement log, with a threshold in whole milliseconds. The time runs from receiving the whole request to
+    /// sending the last response. The queries of readers and watches are logged too, with the time that they ran.
     pub fn slow_statements(mut self, from: Duration) -> NodeBuilder {
         self.settings.slow_statement_ms = Some(millis(from));
         self
     }
 
     /// Sets the URL at which your application serves HTTP. The node advertises it to other nodes and clients.
-    #[cfg_attr(doc, doc(hidden))]
+    #[doc(hidden)]
     pub fn http_url(mut self, url: impl Into<String>) -> NodeBuilder {
         self.settings.http_url = Some(url.into());
         self
@@ -490,6 +487,7 @@ impl NodeBuilder {
     }
 
     /// Sets how connections to other nodes are opened. The default is plain TCP and abstract unix sockets.
+    #[doc(hidden)]
     pub fn dialer(mut self, dialer: impl Dial) -> NodeBuilder {
         self.dialer = Some(Arc::new(dialer));
         self
@@ -557,7 +555,7 @@ impl NodeBuilder {
         let snapshot_trailing = self.settings.snapshot_trailing;
         if snapshot_trailing < 4 || snapshot_trailing < snapshot_threshold {
             return bad(&format!(
-                "--snapshot-trailing {snapshot_trailing} (NodeBuilder::snapshots) is too small: it must be at \
+                "--snapshot-trailing {snapshot_trailing} (NodeBuilder::snapshot_trailing) is too small: it must be at \
                  least 4, and at least the threshold, {snapshot_threshold}"
             ));
         }

@@ -9,6 +9,7 @@ use dq_raft::log::synced::SYNCED_FILE;
 use dq_raft::{DataDir, RecoverError, SnapshotError};
 use dq_wire::disk::names::{FileName, PAGE_FILE};
 
+use super::Fault;
 use super::{NodeBuilder, StartError, load};
 use crate::boot::damage::{Damage, Symptom};
 use crate::io::net::listener::Listener;
@@ -91,8 +92,7 @@ impl NodeBuilder {
 
 /// Adds to the error of a start why its corrupt file does not count as damaged.
 pub(super) fn not_damage(mut error: StartError) -> StartError {
-    if let StartError::Recover(RecoverError::Corrupt { file, detail, .. })
-    | StartError::Snapshot(SnapshotError::Corrupt { file, detail }) = &mut error
+    if let Some((file, detail)) = error.corruption()
         && file != SYNCED_FILE
     {
         *detail += "; the node does not rebuild itself, because the cause may be a wrong copy or a newer release instead of the disk";
@@ -107,14 +107,14 @@ impl Patient {
             "{error}; the node cannot rebuild itself from the other members, because {why}"
         );
         let file = self.damage.file;
-        match error {
-            StartError::Recover(RecoverError::Corrupt { suspect, .. }) => RecoverError::Corrupt {
+        match error.fault() {
+            Some(Fault::Recover(RecoverError::Corrupt { suspect, .. })) => RecoverError::Corrupt {
                 file,
                 detail,
-                suspect,
+                suspect: suspect.clone(),
             }
             .into(),
-            StartError::Recover(_) => {
+            Some(Fault::Recover(_)) => {
                 let suspect = Suspect::None;
                 RecoverError::Corrupt {
                     file,
@@ -123,11 +123,11 @@ impl Patient {
                 }
                 .into()
             }
-            StartError::Snapshot(_) => {
-                StartError::Snapshot(SnapshotError::Corrupt { file, detail })
+            Some(Fault::Snapshot(_)) => {
+                StartError::snapshot(SnapshotError::Corrupt { file, detail })
             }
             // The id file was only suspected, and the error has its own advice.
-            error => error,
+            _ => error,
         }
     }
 }

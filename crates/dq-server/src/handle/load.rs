@@ -46,7 +46,7 @@ pub(crate) fn open(path: &Path) -> Result<DataDir<FsDisk>, StartError> {
         // The error cannot carry the path, because programs match this variant.
         log::error!("another node has locked the directory {}", path.display());
     }
-    opened.map_err(StartError::Directory)
+    opened.map_err(StartError::directory)
 }
 
 /// Returns the id stored in a data directory, or a new random one if the directory is empty or does not exist.
@@ -54,7 +54,7 @@ pub(crate) fn id_in(path: &Path) -> Result<u64, StartError> {
     if !path.exists() {
         return Ok(fresh_id());
     }
-    let disk = directory::look(path).map_err(StartError::Directory)?;
+    let disk = directory::look(path).map_err(StartError::directory)?;
     if let Some(id) = identity::read(&disk).map_err(StartError::disk)? {
         return Ok(id);
     }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use crossbeam_channel::Sender;
 use dq_client::Pool;
-use dq_client::pipe::Entrance;
+use dq_client::internals::pipe::Entrance;
 use dq_os::lock;
 use tempfile::TempDir;
 
@@ -22,7 +22,7 @@ use crate::node::{Input, Status};
 use crate::reader::{Reader, Readers};
 pub use builder::NodeBuilder;
 use builder::millis;
-pub use error::{StartError, StopError};
+pub use error::{Fault, StartCause, StartError, StopError};
 use ready::Bootstrap;
 pub use start::FILES_RESERVED;
 pub(crate) use start::open_file_limit;
@@ -118,12 +118,13 @@ impl Node {
         response.recv_timeout(Duration::from_secs(10)).ok()
     }
 
-    /// Returns the node's metrics, or `None` if it has stopped. Costs the node about as much as a small request.
+    /// Returns the node's metrics, which display in the Prometheus text format, or `None` if it has stopped. Costs the node about as much as a small request.
     pub fn metrics(&self) -> Option<Metrics> {
         self.0.meter.read()
     }
 
     /// Returns a handle that reads the node's state from any thread without keeping the node running.
+    #[doc(hidden)]
     pub fn meter(&self) -> &Meter {
         &self.0.meter
     }
@@ -156,11 +157,13 @@ impl Node {
     }
 
     /// Changes the failure domain that the node reports.
+    #[doc(hidden)]
     pub fn set_failure_domain(&self, code: u64) {
         self.0.mailbox.send(Mail::FailureDomain(code));
     }
 
     /// Changes how long writers wait for another connection's open transaction.
+    #[doc(hidden)]
     pub fn set_busy_timeout(&self, timeout: Duration) {
         self.0.mailbox.send(Mail::BusyTimeout(millis(timeout)));
     }
@@ -227,7 +230,7 @@ impl Node {
     ///
     /// # Errors
     /// As [`Node::stop`]. The socket is closed.
-    #[cfg_attr(doc, doc(hidden))]
+    #[doc(hidden)]
     pub fn stop_and_keep_socket(self) -> Result<Option<UnixListener>, StopError> {
         self.0.check_process().map_err(StopError::new)?;
         self.0.finish_own_calls();

@@ -13,7 +13,7 @@ use dq_vfs::{TempStore, Vfs};
 use mio::{Poll, Waker};
 
 use super::ready::Bootstrap;
-use super::{BOOTSTRAP_ID, Node, NodeBuilder, Running, StartError, load, page_memory};
+use super::{BOOTSTRAP_ID, Fault, Node, NodeBuilder, Running, StartError, load, page_memory};
 use crate::boot::Boot;
 use crate::boot::damage::{Doubt, Symptom};
 use crate::config::Settings;
@@ -115,6 +115,7 @@ impl NodeBuilder {
     ///
     /// # Errors
     /// See [`StartError`]. No part of the node is left running.
+    #[doc(hidden)]
     pub fn start_on(mut self, socket: BoundSocket) -> Result<Node, StartError> {
         self.settle_credentials()?;
         self.check()?;
@@ -194,15 +195,16 @@ impl NodeBuilder {
     /// Tries twice, since a read error of a network disk may pass, and a rebuild costs the node its vote for a while.
     fn prepare_despite_read_error(&mut self) -> Result<Prepared, StartError> {
         let mut attempt = || self.identify().and_then(|()| self.prepare());
-        match attempt() {
-            Err(
-                StartError::Recover(RecoverError::Disk(error))
-                | StartError::Snapshot(SnapshotError::Disk(error)),
+        let first = attempt();
+        match first.as_ref().err().and_then(StartError::fault) {
+            Some(
+                Fault::Recover(RecoverError::Disk(error))
+                | Fault::Snapshot(SnapshotError::Disk(error)),
             ) if error.is_unreadable() => {
                 log::warn!("{error}: trying again; check the disk");
                 attempt()
             }
-            prepared => prepared,
+            _ => first,
         }
     }
 
@@ -301,7 +303,7 @@ impl NodeBuilder {
         let temp_memory = page_memory::for_temporary_files();
         let temp = TempStore::new(self.dir.clone(), temp_memory, TEMP_DISK_FREE_MIN);
         let extensions = self.extensions.iter().copied();
-        let vfs = Vfs::register_extended(extensions, temp).map_err(StartError::Sqlite)?;
+        let vfs = Vfs::register_extended(extensions, temp).map_err(StartError::sqlite)?;
         let candidate = join::Candidate {
             id,
             address,
@@ -366,7 +368,10 @@ impl NodeBuilder {
         let (id, address) = (candidate.id, candidate.address.clone());
         let known = self.known(&candidate);
         // The application's dialer resolves names by itself, if they are host names at all.
-        let names = self.dialer.is_none().then(dq_client::Names::of_node);
+        let names = self
+            .dialer
+            .is_none()
+            .then(dq_client::internals::Names::of_node);
         let with_names = |client| names.iter().cloned().fold(client, Config::names);
         let client = with_names(self.peer_client());
         let poll = Poll::new().map_err(StartError::Io)?;

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use crossbeam_channel::{Receiver, Sender, bounded, unbounded};
-use dq_client::pipe::NodeEnd;
+use dq_client::internals::pipe::NodeEnd;
 use dq_os::fork::Owner;
 use dq_os::lock;
 use dq_raft::DiskError;

@@ -20,15 +20,3 @@ pub(crate) mod net;
 pub(crate) mod peer;
 pub(crate) mod pool;
 pub(crate) mod sys;
-
-// Only for programs written before 0.1, when these paths were public. dq's own code uses the modules' real names.
-pub use crate::reader::invalidation as watches;
-pub use disk::{lease_file as lease, snapshot, snapshot_transfer as receiver, storage};
-pub use net::{dial as address, dial, listener};
-pub use peer::reconnect as outbound;
-pub use sys::{clock, threads};
-
-/// The path of [`Meter`](crate::Meter) in earlier releases.
-pub mod meter {
-    pub use crate::metrics::meter::Meter;
-}

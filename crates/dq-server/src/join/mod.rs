@@ -15,9 +15,7 @@
 //! it as a member.
 
 mod callers;
-#[doc(hidden)]
 pub mod confirmation;
-#[doc(hidden)]
 pub mod plan;
 mod probe;
 mod waiting;

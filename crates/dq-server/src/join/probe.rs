@@ -6,7 +6,8 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, bounded, unbounded};
-use dq_client::{Cluster, Config, ErrorKind, MemStore, Member, NodeStatus};
+use dq_client::internals::NodeStatus;
+use dq_client::{Cluster, Config, ErrorKind, MemStore, Member};
 use dq_raft::log::generation::Generation;
 use dq_raft::log::identity::ClusterId;
 use dq_tls::TlsConfig;
@@ -49,7 +50,7 @@ impl Probe {
         Probe {
             // On some machines, every lookup takes longer than a probe may.
             client: client
-                .names(dq_client::Names::patient())
+                .names(dq_client::internals::Names::patient())
                 .dial_timeout(TIMEOUT)
                 .attempt_timeout(TIMEOUT)
                 .acquire_timeout(TIMEOUT)

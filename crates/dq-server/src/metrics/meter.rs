@@ -35,7 +35,6 @@ pub struct Meter {
 
 impl Meter {
     /// Counts a connection without TLS for as long as the result lives.
-    #[doc(hidden)]
     pub fn count_plain_connection(&self) -> impl Send + use<> {
         Arc::clone(&self.host.plain)
     }
@@ -72,56 +71,47 @@ impl Meter {
 
     /// Returns a consistent view of all non-empty databases as applied on this node, or `None` if the node has stopped
     /// or does not respond. Holding the versions keeps their pages alive.
-    #[cfg_attr(doc, doc(hidden))]
     pub fn databases(&self) -> Option<Databases> {
         self.databases_with_status().map(|(_, databases)| databases)
     }
 
     /// Like [`Meter::databases`], and also returns the node's status at that moment.
-    #[doc(hidden)]
     pub fn databases_with_status(&self) -> Option<(Status, Databases)> {
         self.ask(Mail::Databases)
     }
 
     /// Returns the cluster's identity, or `None` if the node has stopped or does not respond. Clusters bootstrapped by
     /// C dqlite have no identity.
-    #[doc(hidden)]
     pub fn cluster_id(&self) -> Option<Option<ClusterId>> {
         self.ask(Mail::ClusterId)
     }
 
     /// Returns the beginning of the node's term, or `None` if it does not lead or respond.
-    #[doc(hidden)]
     pub fn term_start(&self) -> Option<TermStart> {
         self.ask(Mail::TermStart)?
     }
 
     /// Returns a channel that gets the node's state when it stops.
-    #[doc(hidden)]
     pub fn last_state(&self) -> Receiver<LastState> {
         self.mailbox.ask(Mail::LastState)
     }
 
     /// Tells the node whose backup location it has.
-    #[doc(hidden)]
     pub fn set_backup_location(&self, location: BackupLocation) {
         self.mailbox.report(Input::BackupLocation(location));
     }
 
     /// Returns the absolute path of the data directory.
-    #[doc(hidden)]
     pub fn directory(&self) -> &Path {
         &self.host.dir
     }
 
     /// Returns whether backups are running on this node.
-    #[doc(hidden)]
     pub fn has_backups(&self) -> bool {
         self.host.backups().settings.is_on()
     }
 
     /// Returns whether some stored pages are known to be damaged.
-    #[doc(hidden)]
     pub fn has_damaged_pages(&self) -> bool {
         self.host
             .damaged_pages
@@ -130,20 +120,17 @@ impl Meter {
     }
 
     /// Sets the state of backups that the metrics report.
-    #[cfg_attr(doc, doc(hidden))]
     pub fn set_backups(&self, backups: BackupMetrics) {
         self.host.backups().metrics = Some(backups);
         self.mailbox.send(Mail::Host(self.host.report().into()));
     }
 
     /// Sets the options of the backups, for the metrics and the next status report.
-    #[doc(hidden)]
     pub fn set_backup_settings(&self, settings: BackupSettings) {
         self.host.backups().settings = settings;
     }
 
     /// Sets the error of the last backup for the status report. Pass `None` after a successful backup.
-    #[cfg_attr(doc, doc(hidden))]
     pub fn set_backup_failure(&self, why: Option<String>) {
         self.host.backups().failure = why;
         self.mailbox.send(Mail::Host(self.host.report().into()));
@@ -155,7 +142,6 @@ impl Meter {
     /// # Errors
     /// The right is missing. The refusal is [recorded](Meter::record_refusal), and the error is the message for the
     /// client.
-    #[cfg_attr(doc, doc(hidden))]
     pub fn require(&self, client: &str, rights: &Rights, right: Right<'_>) -> Result<(), String> {
         if rights.allows(right) {
             return Ok(());
@@ -166,7 +152,6 @@ impl Meter {
     }
 
     /// Counts a refusal in the node's metrics, and logs it at a limited rate. Neither argument may contain a secret.
-    #[cfg_attr(doc, doc(hidden))]
     pub fn record_refusal(&self, client: &str, why: &str) {
         let refusal = Input::Refusal(client.to_owned(), why.to_owned());
         self.mailbox.report(refusal);

@@ -304,28 +304,40 @@ impl BackupMetrics {
 #[non_exhaustive]
 pub struct Metrics {
     /// The node's id.
+    #[doc(hidden)]
     pub id: u64,
     /// The address that the node advertises.
+    #[doc(hidden)]
     pub address: String,
     /// The node's status.
+    #[doc(hidden)]
     pub status: Status,
     /// The node's counters.
+    #[doc(hidden)]
     pub counters: Counters,
     /// The node's gauges.
+    #[doc(hidden)]
     pub levels: Levels,
     /// The counters of the I/O layer.
+    #[doc(hidden)]
     pub shell: ShellMetrics,
     /// The data directory's disk usage, or `None` if it cannot be read.
+    #[doc(hidden)]
     pub disk: Option<DiskMetrics>,
     /// When the node's certificate and the trusted CAs expire. Empty without TLS.
+    #[doc(hidden)]
     pub certificates: Vec<Expiry>,
     /// The state of backups, if the host application takes any.
+    #[doc(hidden)]
     pub backups: Option<BackupMetrics>,
     /// The options of those backups.
+    #[doc(hidden)]
     pub backup_settings: dq_wire::BackupSettings,
     /// Bytes of memory used by the pages of all nodes in this process.
+    #[doc(hidden)]
     pub page_memory: usize,
     /// Bytes of pages that have spilled to a file because they do not fit in memory.
+    #[doc(hidden)]
     pub page_file: usize,
     pub(crate) rebuilds: Rebuilds,
 }

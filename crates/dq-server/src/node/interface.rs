@@ -192,6 +192,7 @@ pub enum Output {
 
 /// The state of a node, for operators and tests.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[non_exhaustive]
 pub struct Status {
     /// This node leads and serves clients. A partitioned leader takes seconds to notice, so this can be true on two
     /// nodes at once. To run work on only one instance, claim it with a conditional `UPDATE` instead.
@@ -209,17 +210,24 @@ pub struct Status {
     /// Last index applied here.
     pub applied_index: u64,
     /// The number of open connections.
+    #[doc(hidden)]
     pub connections: usize,
     /// Bytes held for client requests and responses.
+    #[doc(hidden)]
     pub client_memory: usize,
     /// An upper bound on the bytes of old pages that only readers keep alive.
+    #[doc(hidden)]
     pub old_pages: u64,
     /// Bytes of partially received messages from other nodes.
+    #[doc(hidden)]
     pub peer_memory: usize,
     /// Bytes of log entries cached in memory.
+    #[doc(hidden)]
     pub log_memory: u64,
     /// Bytes of entries received from a leader that are not yet durable here.
+    #[doc(hidden)]
     pub unstored: u64,
     /// Bytes that this node has written as leader but not yet applied.
+    #[doc(hidden)]
     pub uncommitted_bytes: usize,
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use dq_client::local::{self, LocalRow};
+use dq_client::internals::local::{self, LocalRow};
 use dq_client::{Bindings, Error, ErrorKind, Result};
 use dq_vfs::{Access, Db, InterruptHandle, PageNo, Step, Stmt, Version, Write};
 use dq_wire::ValueRef;

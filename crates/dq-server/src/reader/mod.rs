@@ -23,11 +23,9 @@ use std::fmt;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use dq_client::pages::PageClient;
-use dq_client::{
-    Column, Config, ErrorKind, FromRow, NodeStore, Params, Pool, PoolGroup, Result, Roster, Row,
-    local,
-};
+use dq_client::internals::pages::PageClient;
+use dq_client::internals::{PoolGroup, Roster, local};
+use dq_client::{Column, Config, ErrorKind, FromRow, NodeStore, Params, Pool, Result, Row};
 use dq_os::lock;
 
 pub use changes::Changes;

@@ -8,7 +8,7 @@ pub(super) mod follower;
 use std::sync::Arc;
 use std::time::Duration;
 
-use dq_client::pages::{OwnNode, PageClient, PageError, VersionId, Watermark};
+use dq_client::internals::pages::{OwnNode, PageClient, PageError, VersionId, Watermark};
 use dq_vfs::{PAGE_SIZE, PageNo, ReadAhead, Version};
 use dq_wire::codes::IOERR;
 use dq_wire::request::FollowerState;

@@ -4,7 +4,8 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use crossbeam_channel::RecvTimeoutError;
-use dq_client::{Identity, LocalNode, Member, PoolGroup, Result, Role};
+use dq_client::internals::{Identity, LocalNode, PoolGroup};
+use dq_client::{Member, Result, Role};
 use dq_os::lock;
 
 use super::mail::ReaderMail;

@@ -17,8 +17,8 @@ use arc_swap::ArcSwap;
 use atomic_waker::AtomicWaker;
 use bytes::Bytes;
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
-use dq_client::gate::Gate;
-use dq_client::pages::OwnNode;
+use dq_client::internals::gate::Gate;
+use dq_client::internals::pages::OwnNode;
 use dq_client::{Error, ErrorKind, Result};
 use dq_os::{lock, push_live};
 use dq_raft::ReadMode;
@@ -385,15 +385,18 @@ impl Shared {
         let Some(mut request) = self.request(age) else {
             return Ok(());
         };
-        let response = dq_client::local::clock::timeout(timeout, request.response.ready()).await;
+        let response =
+            dq_client::internals::local::clock::timeout(timeout, request.response.ready()).await;
         request.settle(response.unwrap_or(Err(RecvTimeoutError::Timeout)), timeout)
     }
 
     /// If tokio's clock is paused, holds it, and waits until every acknowledged write is applied here. It would otherwise jump
     /// to the caller's timeout while such a write is on its way.
     #[cfg(feature = "tokio")]
-    pub(super) async fn hold_paused_clock(&self) -> Option<dq_client::local::clock::Hold> {
-        let held = dq_client::local::clock::hold()?;
+    pub(super) async fn hold_paused_clock(
+        &self,
+    ) -> Option<dq_client::internals::local::clock::Hold> {
+        let held = dq_client::internals::local::clock::hold()?;
         // Without a leader there is nothing to wait for.
         let _ = self.confirmed(Duration::ZERO, Duration::from_secs(1)).await;
         Some(held)

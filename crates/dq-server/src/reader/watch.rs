@@ -17,7 +17,8 @@ use std::task::{Wake, Waker};
 use std::thread::{self, Thread};
 use std::time::{Duration, Instant};
 
-use dq_client::{Error, ErrorKind, FromRow, Params, Result, local};
+use dq_client::internals::local;
+use dq_client::{Error, ErrorKind, FromRow, Params, Result};
 
 use super::connection::ReadSet;
 use super::invalidation::{Alarm, Bell, WatchId, Watched};
@@ -218,7 +219,7 @@ impl Watch {
                 Err(stopped) => Some(Err(stopped)).into(),
             }
         });
-        let _held = dq_client::local::clock::hold();
+        let _held = dq_client::internals::local::clock::hold();
         let finished = finished.await;
         self.long_run = None;
         match finished? {
@@ -254,7 +255,7 @@ impl Watch {
     pub async fn due(&mut self) -> Result<()> {
         use std::task::Poll;
 
-        use dq_client::local::clock;
+        use dq_client::internals::local::clock;
 
         let mut held = self.reader.shared.hold_paused_clock().await;
         let mut sleep = std::pin::pin!(tokio::time::sleep(Duration::ZERO));

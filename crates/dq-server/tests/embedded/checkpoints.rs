@@ -12,7 +12,11 @@ use dq_vfs::{PAGE_SIZE, Version, Vfs};
 use crate::common::{TIMEOUT, address};
 
 fn start(dir: &Path, address: &str) -> Node {
-    let builder = Node::builder(dir).id(1).address(address).snapshots(4, 4);
+    let builder = Node::builder(dir)
+        .id(1)
+        .address(address)
+        .snapshot_threshold(4)
+        .snapshot_trailing(4);
     builder
         .checkpoint_above(Some(0))
         .start()

@@ -13,7 +13,8 @@ use std::time::Duration;
 
 use dq_blackbox::testutil::{StopOnDrop, TIMEOUT, wait_for};
 use dq_client::{Cluster, Config, MemStore, Role, TxMode};
-use dq_server::{BindAddr, Dial, Extension, Node, PlainDialer, StartError};
+use dq_server::internals::{Dial, PlainDialer};
+use dq_server::{BindAddr, Extension, Node, StartError};
 use dq_wire::header::request_type;
 use rusqlite::auto_extension::init_auto_extension;
 use rusqlite::functions::FunctionFlags;
@@ -230,7 +231,7 @@ fn stop_does_not_wait_for_sql_function() {
 
 #[test]
 fn corrupt_snapshot_is_retaken_for_follower() {
-    let (leader, dir, pool) = alone_with(|node| node.snapshots(20, 20));
+    let (leader, dir, pool) = alone_with(|node| node.snapshot_threshold(20).snapshot_trailing(20));
     execute(&pool, "CREATE TABLE t (x)");
     let snapshots = || {
         let files = std::fs::read_dir(dir.path()).expect("it is there");
@@ -278,10 +279,7 @@ fn start_errors_give_the_reason() {
     let builder = |dir: &Path| Node::builder(dir).id(1).address("127.0.0.1:0");
     let node = builder(dir.path()).start().expect("it starts");
     let error = builder(dir.path()).start().expect_err("it is in use");
-    assert!(
-        matches!(error, StartError::Directory(dq_raft::OpenError::Locked)),
-        "{error}"
-    );
+    assert!(matches!(error, StartError::Directory(_)), "{error}");
     assert!(error.to_string().contains("lock"), "{error}");
     drop(node);
 
@@ -289,9 +287,17 @@ fn start_errors_give_the_reason() {
     let error = builder(&missing).start().expect_err("it is missing");
     assert!(error.to_string().contains("does not exist"), "{error}");
 
+    let error = builder(dir.path())
+        .id(5)
+        .start()
+        .expect_err("it is node 1's");
+    assert!(matches!(error, StartError::Foreign(_)), "{error}");
     let error = builder(dir.path()).id(0).start().expect_err("id 0");
     assert!(matches!(error, StartError::Config(_)), "{error}");
-    let error = builder(dir.path()).snapshots(10, 5).start();
+    let error = builder(dir.path())
+        .snapshot_threshold(10)
+        .snapshot_trailing(5)
+        .start();
     assert!(matches!(error, Err(StartError::Config(_))));
     let error = Node::builder(dir.path()).start().expect_err("no address");
     assert!(

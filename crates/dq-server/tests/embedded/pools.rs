@@ -7,8 +7,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use dq_blackbox::testutil::{in_own_process, wait_until};
-use dq_client::{Config, MemStore, Member, NodeStore, PoolGroup};
-use dq_server::{Dial, Node, PlainDialer};
+use dq_client::internals::PoolGroup;
+use dq_client::{Config, MemStore, Member, NodeStore};
+use dq_server::Node;
+use dq_server::internals::{Dial, PlainDialer};
 
 use crate::common::{self, TIMEOUT};
 

@@ -369,7 +369,7 @@ impl World {
 /// Returns the directory of a node that is alone in its cluster, which has reached this term.
 fn directory_of_another_cluster(term: u64) -> Result<SimDisk, StartError> {
     let disk = SimDisk::new();
-    let dir = DataDir::with_disk(disk.clone()).map_err(StartError::Directory)?;
+    let dir = DataDir::with_disk(disk.clone()).map_err(StartError::directory)?;
     let options = recover_options(32 << 10);
     dir.bootstrap(FOREIGN_ID, GUEST_ADDRESS, &options)?;
     let (_, mut writer) = dir.recover(&options)?;

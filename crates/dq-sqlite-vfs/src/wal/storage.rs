@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
-use dq_client::pages::Content;
+use dq_client::internals::pages::Content;
 use dq_os::memory;
 use dq_os::spill::{Block, Home, Spill};
 

@@ -4,8 +4,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::Duration;
 
-use dq_client::pages::PageClient;
-use dq_server::reader::pages::PageReader;
+use dq_client::internals::pages::PageClient;
+use dq_server::internals::pages::PageReader;
 use dq_sqlite_vfs::PAGE_SIZE;
 use libsqlite3_sys::SQLITE_CANTOPEN;
 

@@ -5,8 +5,9 @@ use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
-use dq_client::pages::NumberedPage;
-use dq_sqlite_vfs::originals::{is_in_use, with_suffix};
+use dq_client::internals::pages::NumberedPage;
+use dq_os::file::with_suffix;
+use dq_sqlite_vfs::originals::is_in_use;
 use dq_vfs::sqlite_file::SqliteFile;
 use dq_vfs::{Db, PAGE_SIZE, PENDING_BYTE_PAGE, Vfs};
 use dq_wire::sqlite_header::{self, CHANGE_COUNTER, FORMAT, PAGE_COUNT, SCHEMA_COOKIE, VALID_FOR};

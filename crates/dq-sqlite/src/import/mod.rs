@@ -13,7 +13,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use dq_server::Node;
-use dq_server::reader::pages::PageReader;
+use dq_server::internals::pages::PageReader;
 use dq_sqlite_vfs::PAGE_SIZE;
 use dq_sqlite_vfs::originals::{ORIGINALS, move_aside};
 use dq_vfs::PageNo;

@@ -7,7 +7,8 @@
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use dq_sqlite_vfs::originals::{ORIGINALS, with_suffix};
+use dq_os::file::with_suffix;
+use dq_sqlite_vfs::originals::ORIGINALS;
 
 const NOTE: &str = "moved-to-dq.txt";
 

@@ -8,9 +8,9 @@ use std::sync::{Arc, Condvar, Mutex, Weak};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use dq_client::pages::{OwnNode, PageClient};
+use dq_client::internals::pages::{OwnNode, PageClient};
 use dq_os::lock;
-use dq_server::reader::pages::PageReader;
+use dq_server::internals::pages::PageReader;
 
 use crate::writers::Writers;
 use crate::{Error, Options, Reads};

@@ -33,7 +33,7 @@ mod tests;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
-use dq_client::pages::{NumberedPage, VersionId};
+use dq_client::internals::pages::{NumberedPage, VersionId};
 use dq_vfs::Version;
 
 use crate::ahead::{Pages, copy, id_of, overlay};

@@ -13,7 +13,11 @@ const BALANCE: &str = "SELECT CAST(substr(x, 9) AS INTEGER) FROM account";
 
 /// Returns a cluster whose second node, or its only one, has a balance of 9000 on disk instead of 1000.
 fn with_flipped_bit(size: u64) -> (Cluster, usize) {
-    let cluster = Cluster::start(size, |node| node.checkpoint_above(Some(0)).snapshots(4, 4));
+    let cluster = Cluster::start(size, |node| {
+        node.checkpoint_above(Some(0))
+            .snapshot_threshold(4)
+            .snapshot_trailing(4)
+    });
     let node = usize::from(size > 1);
     let (db, dir) = (cluster.open(0, "d"), cluster.directory(node));
     run(

@@ -1,6 +1,6 @@
 //! The leader's check of the lease that a commit names.
 
-use dq_client::pages::PageClient;
+use dq_client::internals::pages::PageClient;
 use dq_client::{Config, MemStore};
 use dq_wire::codes::{IOERR, READONLY};
 use dq_wire::lease::{CREATE, DATABASE, FENCES_MAX, Fence};

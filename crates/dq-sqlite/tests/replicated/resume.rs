@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use dq_blackbox::proxy::Proxy;
-use dq_client::pages::{PageClient, PageSession};
+use dq_client::internals::pages::{PageClient, PageSession};
 use dq_client::{Config, MemStore};
 use dq_sqlite::{NOT_DONE, OUTCOME_UNKNOWN};
 use dq_wire::PAGE_SIZE;

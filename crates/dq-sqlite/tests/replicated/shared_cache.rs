@@ -1,6 +1,6 @@
 //! The sessions of the extension and the mount, which share a page cache, against a node.
 
-use dq_client::pages::PageClient;
+use dq_client::internals::pages::PageClient;
 use dq_client::{Config, MemStore, Role};
 use dq_sqlite_vfs::{Cache, PAGE_SIZE, Session, Source};
 

@@ -63,7 +63,7 @@ impl BatchRequest {
     fn collect(&self, results: Results<'_>) -> Result<BatchResults> {
         let mut outputs = Vec::with_capacity(self.count);
         for result in results {
-            outputs.push(match result?.0 {
+            outputs.push(match result.map_err(Error::malformed)?.0 {
                 ScriptResult::Failed {
                     code,
                     message,
@@ -121,7 +121,7 @@ impl BatchRequest {
     }
 
     fn decoded(&self) -> Result<wire::Batch<'_>> {
-        Ok(wire::Batch::decode(&self.body, false)?)
+        wire::Batch::decode(&self.body, false).map_err(Error::malformed)
     }
 }
 

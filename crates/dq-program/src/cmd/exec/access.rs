@@ -3,8 +3,9 @@
 use std::thread;
 use std::time::Instant;
 
-use dq_client::pages::Reads;
-use dq_client::{ErrorKind, Obstacle, Right, Rights};
+use dq_client::internals::Obstacle;
+use dq_client::internals::pages::Reads;
+use dq_client::{ErrorKind, Right, Rights};
 use dq_sqlite_vfs::stubs;
 use dq_wire::codes::AUTH;
 

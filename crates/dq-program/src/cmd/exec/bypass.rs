@@ -9,7 +9,7 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use dq_sqlite_vfs::originals::with_suffix;
+use dq_os::file::with_suffix;
 use dq_sqlite_vfs::stubs;
 use dq_wire::sqlite_header::{self, CHANGE_COUNTER, FORMAT, PAGE_COUNT};
 use nix::time::ClockId;

@@ -12,7 +12,8 @@ use std::thread;
 use std::time::Duration;
 
 use clap::Parser;
-use dq_client::{Config, Pool, RetryPolicy, Roster};
+use dq_client::internals::Roster;
+use dq_client::{Config, Pool, RetryPolicy};
 use dq_wire::codes::{ERROR, FULL};
 pub(super) use dq_wire::lease::DATABASE;
 use dq_wire::lease::{CREATE, Fence};

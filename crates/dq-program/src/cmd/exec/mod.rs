@@ -26,7 +26,7 @@ use std::time::Duration;
 
 use clap::builder::NonEmptyStringValueParser;
 use clap::{ArgGroup, Args};
-use dq_client::pages::Reads;
+use dq_client::internals::pages::Reads;
 use dq_mount::Mount;
 use dq_sqlite_vfs::{environment, stubs, usage};
 use dq_wire::lease::Fence;

@@ -14,9 +14,8 @@ use clap::{Args, ValueEnum};
 use crossbeam_channel::{Receiver, bounded, select_biased, unbounded};
 use dq_raft::{OpenError, RecoverError, SnapshotError};
 use dq_server::internals::dial::check_reachable;
-use dq_server::{
-    BOOTSTRAP_ID, BindAddr, Node, NodeBuilder, ReadMode, RoleTargets, StartError, TlsConfig,
-};
+use dq_server::internals::{BOOTSTRAP_ID, Fault};
+use dq_server::{BindAddr, Node, NodeBuilder, ReadMode, RoleTargets, StartError, TlsConfig};
 use dq_wire::disk::names::LOCK_FILE;
 use nix::sys::signal::{SigSet, Signal};
 
@@ -248,8 +247,8 @@ fn settings(run: &Run, tls: Option<&TlsConfig>) -> Result<NodeBuilder> {
         .idle_transaction_timeout(Duration::from_millis(run.idle_transaction_timeout_ms))
         .statement_timeout(Duration::from_millis(run.statement_timeout))
         .log_memory(run.log_memory_kib.saturating_mul(1024))
-        .client_memory((run.client_memory_mib as usize) << 20)
-        .old_pages_memory((run.old_pages_mib as usize) << 20)
+        .client_memory(u64::from(run.client_memory_mib) << 20)
+        .old_pages_memory(u64::from(run.old_pages_mib) << 20)
         .auto_recovery(run.auto_recovery)
         .read_mode(run.reads.into())
         .refresh_transactions(run.refresh_transactions)
@@ -416,7 +415,7 @@ fn tls_config(run: &Run) -> Result<Option<TlsConfig>> {
 fn explain(error: &StartError, run: &Run) -> String {
     let dir = run.dir.display();
     match error {
-        StartError::Directory(OpenError::Locked) => {
+        _ if let Some(Fault::Directory(OpenError::Locked)) = error.fault() => {
             let who = holder(&run.dir).map_or("another node".to_owned(), |process| {
                 format!("process {process}")
             });
@@ -429,8 +428,11 @@ fn explain(error: &StartError, run: &Run) -> String {
             let option = run.bind.as_ref().map_or("address", |_| "bind");
             format!("{error}: give --{option} an address of this machine, with a free port")
         }
-        StartError::Recover(RecoverError::Corrupt { .. })
-        | StartError::Snapshot(SnapshotError::Corrupt { .. }) => {
+        _ if let Some(
+            Fault::Recover(RecoverError::Corrupt { .. })
+            | Fault::Snapshot(SnapshotError::Corrupt { .. }),
+        ) = error.fault() =>
+        {
             format!(
                 "{error} (in {dir}); nothing was changed; if the rest of the cluster is healthy, move the directory aside and \
                  start again; a node without such a cluster needs a backup; `dq-server check {dir}` lists all corruption"

@@ -22,7 +22,9 @@ use std::time::{Duration, Instant};
 
 use dq_client::{Config, Right, Rights};
 use dq_os::lock;
-use dq_server::{Meter, Peer, TlsConfig};
+use dq_server::TlsConfig;
+use dq_server::internals::Meter;
+use dq_tls::Peer;
 use hyper::header::{AUTHORIZATION, HeaderValue, RETRY_AFTER, WWW_AUTHENTICATE};
 use hyper::{HeaderMap, StatusCode};
 use tokio::sync::watch;

@@ -4,9 +4,9 @@ use std::collections::VecDeque;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use dq_client::RequestReport;
 use dq_os::lock;
-use dq_server::metrics::BOUNDS_US;
+use dq_server::internals::metrics::BOUNDS_US;
+use dq_wire::RequestReport;
 
 /// Time between two samples.
 pub(crate) const INTERVAL: Duration = Duration::from_secs(10);
@@ -111,7 +111,7 @@ impl Part {
 
 #[cfg(test)]
 mod tests {
-    use dq_server::metrics::Histogram;
+    use dq_server::internals::metrics::Histogram;
 
     use super::*;
 

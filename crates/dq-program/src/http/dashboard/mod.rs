@@ -10,7 +10,8 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use dq_client::{ActiveStatement, Cluster, Database};
+use dq_client::internals::ActiveStatement;
+use dq_client::{Cluster, DatabaseInfo};
 use dq_server::Metrics;
 use hyper::header::{CONTENT_SECURITY_POLICY, HeaderValue, REFERRER_POLICY};
 use ring::digest::{SHA256, digest};

@@ -9,7 +9,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use dq_client::batch::{self, Encoded};
+use dq_client::internals::batch::{self, Encoded};
 use dq_client::{Connection, ErrorKind, Pool, Session};
 use http_body_util::BodyExt;
 use hyper::StatusCode;

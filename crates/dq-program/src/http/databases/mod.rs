@@ -17,8 +17,8 @@ use std::time::Duration;
 
 use dq_backup::internals::{Download, file_pages};
 use dq_client::{Cluster, Config, ErrorKind, Pool};
-use dq_server::internals::Readers;
-use dq_server::{Meter, Node};
+use dq_server::Node;
+use dq_server::internals::{Meter, Readers};
 use dq_vfs::{PAGE_SIZE, Version, Vfs};
 use flate2::Compression;
 use flate2::write::GzEncoder;

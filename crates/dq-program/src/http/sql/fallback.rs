@@ -6,10 +6,10 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use dq_client::batch::Encoded;
+use dq_client::internals::RetryOn;
+use dq_client::internals::batch::Encoded;
 use dq_client::{
-    Bindings, Connection, Error, ErrorKind, Outcome, Parameter, Params, Result, RetryOn, Session,
-    ValueRef,
+    Bindings, Connection, Error, ErrorKind, Outcome, Parameter, Params, Result, Session, ValueRef,
 };
 use dq_wire::batch::{self, Batch, Options, ResultsEncoder, Script};
 use dq_wire::codes::wire::ERROR;

@@ -7,8 +7,9 @@ use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
-use dq_client::batch::{self, Encoded};
-use dq_client::{Attempts, Config, Error, ErrorKind, Pool, PoolGroup, Result, RetryOn};
+use dq_client::internals::batch::{self, Encoded};
+use dq_client::internals::{Attempts, PoolGroup, RetryOn};
+use dq_client::{Config, Error, ErrorKind, Pool, Result};
 use dq_os::lock;
 use dq_wire::batch::{NO_LEADER, Options};
 use tokio::sync::OwnedSemaphorePermit;

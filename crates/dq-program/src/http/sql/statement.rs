@@ -10,7 +10,7 @@ use std::borrow::Cow;
 use std::cell::Cell;
 use std::fmt;
 
-use dq_client::batch::Encoded;
+use dq_client::internals::batch::Encoded;
 use dq_wire::Value;
 use dq_wire::batch::{Options, Scripts, put_script};
 use dq_wire::sql::lexemes;

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use dq_client::relay::Commits;
+use dq_client::internals::relay::Commits;
 use dq_wire::codes::wire::{CANTOPEN, CONSTRAINT, INTERRUPT};
 
 use super::*;

@@ -127,7 +127,10 @@ fn revoked_page_client_is_not_told_to_retry() {
     let ca = Ca::new();
     ca.cert("revoke writer").succeeds();
     let server = ca.single(&[]);
-    let client = dq_client::pages::PageClient::new(ca.config("writer"), testutil::store([&server]));
+    let client = dq_client::internals::pages::PageClient::new(
+        ca.config("writer"),
+        testutil::store([&server]),
+    );
     let read = client.reader("sales").pin(None).expect_err("revoked");
     let write = client.writer("sales").lock(TIMEOUT).expect_err("revoked");
     assert_eq!((read.code, write.code), (14, 14));

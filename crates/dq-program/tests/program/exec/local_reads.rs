@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
-use dq_client::pages::PageClient;
+use dq_client::internals::pages::PageClient;
 use dq_client::{Config, Role};
 
 use super::relay::Relay;

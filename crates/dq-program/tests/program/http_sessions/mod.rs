@@ -40,7 +40,10 @@ fn errors(results: &[Value]) -> Vec<&str> {
 
 /// Waits until the node lists this many statements.
 #[track_caller]
-fn wait_for_statements(server: &Server, count: usize) -> Vec<dq_client::ActiveStatement> {
+fn wait_for_statements(
+    server: &Server,
+    count: usize,
+) -> Vec<dq_client::internals::ActiveStatement> {
     let list = || cluster([server]).statements_at(server.address());
     let list = || list().expect("it answers").expect("it runs dq");
     wait_until(TIMEOUT, list, |all| all.len() == count)

@@ -102,7 +102,7 @@ impl EventLoop {
                     self.parts.peers.ask_handover(address, self.parts.id, term);
                 }
                 Output::CheckIndexes(check) => {
-                    let (client, node) = dq_client::pipe::pair();
+                    let (client, node) = dq_client::internals::pipe::pair();
                     self.adopt_pipe(node, self.parts.mailbox.clone());
                     indexes::start(client, &self.parts.mailbox, self.parts.id, *check);
                 }

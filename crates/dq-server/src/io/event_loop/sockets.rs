@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
-use dq_client::pipe::NodeEnd;
+use dq_client::internals::pipe::NodeEnd;
 use dq_tls::{Peer, Trust};
 use mio::Token;
 use mio::event::Event;

@@ -9,7 +9,7 @@ mod session;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use dq_client::pipe::ClientEnd;
+use dq_client::internals::pipe::ClientEnd;
 use dq_wire::sql::{Token, Tokens};
 
 use super::mailbox::Mailbox;

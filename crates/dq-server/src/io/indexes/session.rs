@@ -5,7 +5,7 @@
 use std::fmt;
 use std::io::{self, Write};
 
-use dq_client::pipe::ClientEnd;
+use dq_client::internals::pipe::ClientEnd;
 use dq_wire::codes::{CONSTRAINT, ERROR, is_busy};
 use dq_wire::{PROTOCOL_V1, Params, Request, Response, RowsEnd, ValueRef};
 

@@ -7,7 +7,7 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use dq_client::{Names, OldAddresses};
+use dq_client::internals::{Names, OldAddresses};
 use dq_os::signals::{Uninterrupted, repeat_interrupted};
 use dq_raft::log::identity::ClusterId;
 use dq_tls::{Connection, Session, TlsConfig};
@@ -34,7 +34,7 @@ pub trait Dial: Send + Sync + fmt::Debug + 'static {
 #[derive(Debug)]
 pub struct Tunnel(pub Arc<dyn Dial>);
 
-impl dq_client::pipe::Tunnel for Tunnel {
+impl dq_client::internals::pipe::Tunnel for Tunnel {
     fn open(&self, address: &str, timeout: Duration) -> io::Result<OwnedFd> {
         self.0.dial(address, timeout)
     }
@@ -47,7 +47,7 @@ pub struct PlainDialer;
 impl Dial for PlainDialer {
     fn dial(&self, address: &str, timeout: Duration) -> io::Result<OwnedFd> {
         let Some(name) = address.strip_prefix('@') else {
-            return dq_client::connect_tcp(address, timeout).map(OwnedFd::from);
+            return dq_client::internals::connect_tcp(address, timeout).map(OwnedFd::from);
         };
         let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
         // `connect` blocks while the listener's backlog is full.

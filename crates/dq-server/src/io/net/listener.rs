@@ -10,7 +10,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::time::Duration;
 use std::{fmt, io};
 
-use dq_client::pipe::NodeEnd;
+use dq_client::internals::pipe::NodeEnd;
 use mio::event::Source;
 use mio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use socket2::{Domain, SockAddr, Socket, Type};
@@ -33,6 +33,7 @@ pub const ABSTRACT_NAME_MAX: usize = 107;
 
 /// An address to listen on.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum BindAddr {
     /// TCP, IPv4 or IPv6; port 0 lets the kernel choose.
     Tcp(SocketAddr),
@@ -169,7 +170,6 @@ impl BoundSocket {
     ///
     /// # Errors
     /// Another socket bound to the same address is already listening.
-    #[cfg_attr(doc, doc(hidden))]
     pub fn listen(self, peers: UnixPeers) -> io::Result<Listener> {
         let socket = match self.socket {
             Some(socket) => socket,

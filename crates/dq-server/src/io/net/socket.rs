@@ -9,7 +9,7 @@ use std::task::{Wake, Waker};
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
-use dq_client::pipe::{self, ClientEnd, Entrance};
+use dq_client::internals::pipe::{self, ClientEnd, Entrance};
 use dq_tls::{Connection, Trust};
 use dq_vfs::verify_spilled;
 use mio::event::Source;
@@ -402,7 +402,7 @@ fn flush_and_drain(socket: &mut Socket, poll: &Poll, scratch: &mut [u8]) -> bool
     true
 }
 
-/// Connects the host application's clients to the event loop through in-memory pipes. See [`dq_client::pipe`].
+/// Connects the host application's clients to the event loop through in-memory pipes. See [`dq_client::internals::pipe`].
 #[derive(Debug)]
 pub(crate) struct Pipes {
     /// The address that the node advertises.

@@ -9,7 +9,7 @@ use std::sync::{Arc, Condvar, Mutex};
 use std::thread;
 use std::time::Duration;
 
-use dq_server::Dial;
+use dq_server::internals::Dial;
 
 #[derive(Debug, Default)]
 pub(super) struct Network {

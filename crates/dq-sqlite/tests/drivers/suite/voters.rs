@@ -4,7 +4,8 @@
 use std::path::Path;
 
 use dq_server::dq_client::{Cluster, Config, MemStore, Role};
-use dq_server::{BindAddr, BoundSocket, Node, NodeBuilder};
+use dq_server::internals::BoundSocket;
+use dq_server::{BindAddr, Node, NodeBuilder};
 
 /// Starts voters with the ids from 1. `settings` also gets the node's address.
 pub(super) fn start(
