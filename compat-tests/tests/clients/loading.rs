@@ -52,11 +52,11 @@ enum Way {
     Http,
     Shell,
     ShellPipe,
-    ShellWithoutTmpdir,
 }
-use Way::{Exec, Http, Import, ImportPipe, Restore, Shell, ShellPipe, ShellWithoutTmpdir};
+use Way::{Exec, Http, Import, ImportPipe, Restore, Shell, ShellPipe};
 
 const DUMP: &[Way] = &[Import, ImportPipe, Restore, Http, Shell, ShellPipe];
+const SHELL: &[Way] = &[Shell, ShellPipe];
 const FILE: &[Way] = &[Import, ImportPipe, Restore, Http, Exec];
 /// The shell reads only text and runs scripts as they come, and `exec` adopts only plain SQLite files.
 const OTHER: &[Way] = &[Import, ImportPipe, Restore, Http];
@@ -80,28 +80,27 @@ const KINDS: &[(&str, &[Way], Result<&str, &str>)] = &[
     ("sqlite3 in \"CREATE TABLE u (a COLLATE NOCASE UNIQUE); INSERT INTO u VALUES ('alice'), ('é')\"
       LC_ALL=C sed -i '0,/alice/s//al#ce/' in", &[Restore, Http], Err("it is corrupt")),
     ("skew '(p) WHERE net > 2' '(p) WHERE net > 3'; sqlite3 in 'ALTER TABLE child ADD v AS (1)'", &[Restore], Err("it is corrupt")),
-    ("{ echo .changes on; iterdump; } >in", &[Shell], Ok("")),
-    ("{ echo 'CREATE TEMP TABLE x (a);'; iterdump; } >in", &[Shell], Ok("")),
     ("dump ../plain | sed '/^INSERT/d; 3p' >in", &[Shell], Err("rolled back")),
-    ("iterdump | sed 's/BEGIN TRANSACTION/BEGIN/' >in", &[Shell], Ok("")),
-    ("iterdump | sed '$i CREATE VIEW v AS SELECT temp.p FROM child temp;' >in", &[Shell], Ok("")),
     (r"dump ../plain | sed 's/two/\xe9/' >in", &[Import, Shell], Err("sqlite3 FILE < DUMP")),
-    ("dump ../full >in", DUMP, Ok("")),
+    ("dump ../plain >in", DUMP, Ok("")),
+    ("dump ../full >in", OTHER, Ok("")),
+    ("dump ../full >in", SHELL, Err("dq-server import")),
     // VACUUM puts virtual tables after their shadow tables.
-    ("sqlite3 ../full \"VACUUM INTO 'copy'\"; dump copy >in; rm copy", DUMP, Ok("")),
-    ("iterdump >in", DUMP, Ok("")),
+    ("sqlite3 ../full \"VACUUM INTO 'copy'\"; dump copy >in; rm copy", OTHER, Ok("")),
+    ("iterdump >in", OTHER, Ok("")),
+    ("iterdump >in", SHELL, Err("dq-server import")),
+    ("{ echo 'PRAGMA foreign_keys=OFF;'; iterdump; } >in", SHELL, Ok("")),
     ("dump ../full | gzip >in", OTHER, Ok("")),
     ("{ echo 'PRAGMA journal_mode = WAL; PRAGMA synchronous = OFF;'; dump ../full; } >in", OTHER, Ok("")),
-    ("dump ../full | sed '$d' >in", DUMP, Err("has no COMMIT")),
+    ("dump ../full | sed '$d' >in", OTHER, Err("has no COMMIT")),
+    ("dump ../plain | sed '$d' >in", SHELL, Err("2: the transaction was not committed")),
     ("dump ../plain | sed '3s/CREATE/CRATE/' >in", DUMP, Err("3: near")),
     ("dump ../plain | sed 4p >in", DUMP, Err("5: UNIQUE")),
-    ("dump ../full | sed 's/INTO four_stat/INTO absent/' >in", DUMP, Err("no such table: absent")),
+    ("dump ../full | sed 's/INTO four_stat/INTO absent/' >in", OTHER, Err("no such table: absent")),
     ("dump ../full | gzip | head -c 500 >in", OTHER, Err("gzip file is damaged")),
-    ("iterdump >in", &[ShellWithoutTmpdir], Ok("")),
-    ("dump ../plain | sed 4p >in", &[ShellWithoutTmpdir], Err("in:5: UNIQUE")),
     ("head -c 20000 ../full >in", FILE, Err("malformed")),
     ("skew '(net)' '(p)'", &[Restore, Http], Err("it is corrupt")),
-    ("cp ../full in", &[Shell, ShellPipe], Err("dq-server import")),
+    ("cp ../full in", SHELL, Err("dq-server import")),
 ];
 
 struct Site {
@@ -140,7 +139,6 @@ impl Site {
             }
             Shell => r#""$0" sql --database $1in --file in"#,
             ShellPipe => r#"cat in | "$0" sql --database $1in"#,
-            ShellWithoutTmpdir => r#"TMPDIR=absent "$0" sql --database $1in --file in"#,
             Http => {
                 let body = fs::read(dir.join("in")).expect("it is there");
                 let head = format!(
@@ -238,7 +236,7 @@ fn dump_is_added_to_other_tables_whole_or_not_at_all() {
             "dq-server import",
             1,
         ),
-        ("iterdump", Shell, "", 7),
+        ("iterdump", Http, "", 7),
         (
             "dump ../plain",
             Shell,

@@ -170,17 +170,6 @@ impl Settings {
         }
     }
 
-    /// Returns the settings as one line of SQL.
-    pub(crate) fn as_sql(&self) -> String {
-        let set = |(name, value)| format!("PRAGMA {name}={value};");
-        self.values.iter().map(set).collect()
-    }
-
-    /// Records that the script's latest changes were made on another connection.
-    pub(crate) fn lose_counters(&mut self) {
-        self.lost_counters = [true; 3];
-    }
-
     /// Lets `total_changes()` count from the start of the current connection, once the client has been told of its loss.
     pub(crate) fn restart_total(&mut self) {
         self.lost_counters[2] = false;
@@ -270,9 +259,4 @@ fn creates_outside_main(sql: &str) -> bool {
         || starts(sql, &["CREATE", "TEMP"])
         || starts(sql, &["CREATE", "TEMPORARY"])
         || pairs.any(|(name, next)| is_named(name, "temp") && next == ".")
-}
-
-/// Returns whether a statement depends on what its connection has changed before.
-pub(crate) fn calls_counter(sql: &str) -> bool {
-    COUNTERS.iter().any(|name| calls(sql, name))
 }
