@@ -47,6 +47,7 @@ mod filesystem;
 #[doc(hidden)]
 pub mod handles;
 mod inode;
+#[doc(hidden)]
 pub mod local;
 mod local_locks;
 mod lock_reaper;

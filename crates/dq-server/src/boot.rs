@@ -121,23 +121,18 @@ impl Boot<'_> {
                 None => Ok((inspected, found.has_crashed, found.committed())),
             }
         };
-        let (mut recovered, mut writer, ((databases, checkpoint), has_crashed, committed)) =
-            match dir.recover_after(&options, inspect) {
-                Err(first)
-                    if let Some(Fault::Snapshot(damage)) = first.fault()
-                        && damage.may_be_set_aside() =>
-                {
-                    let second =
-                        dir.recover_after(&options.without_newest_snapshot(damage), inspect);
-                    second.map_err(|error| match error.fault() {
-                        Some(Fault::Recover(RecoverError::Corrupt { .. }) | Fault::Snapshot(_)) => {
-                            first
-                        }
-                        _ => error,
-                    })
-                }
-                opened => opened,
-            }?;
+        let mut opened = dir.recover_after(&options, inspect);
+        if let Some(Fault::Snapshot(damage)) = opened.as_ref().err().and_then(StartError::fault)
+            && damage.may_be_set_aside()
+        {
+            let second = dir.recover_after(&options.without_newest_snapshot(damage), inspect);
+            match second.as_ref().err().and_then(StartError::fault) {
+                // The first error names the cause.
+                Some(Fault::Recover(RecoverError::Corrupt { .. }) | Fault::Snapshot(_)) => {}
+                _ => opened = second,
+            }
+        }
+        let (mut recovered, mut writer, ((databases, checkpoint), has_crashed, committed)) = opened?;
         if disk.directory().is_some() && disk.open(PAGE_FILE).is_ok() {
             // An older snapshot may be a checkpoint, whose slots are about to be reused or deleted.
             writer.remove_older_snapshots().map_err(StartError::disk)?;
