@@ -68,6 +68,13 @@ impl<'a> Replacement<'a> {
     }
 }
 
+/// Appends to a file's name, as SQLite does for a database's WAL and journal.
+pub fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
+    let mut path = path.as_os_str().to_owned();
+    path.push(suffix);
+    path.into()
+}
+
 /// Returns the directory that contains a path.
 pub fn parent(path: &Path) -> &Path {
     let named = path

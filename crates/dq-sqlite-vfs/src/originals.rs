@@ -6,6 +6,7 @@ use std::io;
 use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 
+use dq_os::file::with_suffix;
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::libc;
 
@@ -14,13 +15,6 @@ pub const ORIGINALS: &str = "dq-imported";
 
 /// The suffixes of the files that belong to a database.
 const COMPANIONS: [&str; 3] = ["-wal", "-journal", "-shm"];
-
-/// Returns a path with a longer file name, such as that of a database's WAL.
-pub fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
-    let mut path = path.as_os_str().to_owned();
-    path.push(suffix);
-    path.into()
-}
 
 /// Moves the database at an absolute path into [`ORIGINALS`], and returns its new path. It never overwrites the original
 /// of an earlier import.

@@ -70,6 +70,7 @@ mod functions;
 mod pages;
 mod sqlite;
 pub mod sqlite_file;
+pub mod sqlite_image;
 mod version;
 
 pub use connection::shared::{Deadline, Notice};

@@ -7,12 +7,14 @@ use std::path::Path;
 
 use dq_backup::internals::Download;
 use dq_client::{Session, Value};
+use dq_os::file::with_suffix;
 use dq_vfs::PAGE_SIZE;
+use dq_vfs::sqlite_image::convert_page_size;
 use dq_wire::codes::AUTH;
 use dq_wire::sqlite_header::{self, ENCODING, PAGE_COUNT, SQLITE_VERSION};
 use indicatif::{HumanBytes, ProgressBar};
 
-use super::input::{Input, with_suffix};
+use super::input::Input;
 use crate::Result;
 use crate::files::at;
 use crate::sqlite_file::SqliteFile;
@@ -47,7 +49,7 @@ pub(super) fn are_forbidden(session: &mut Session) -> bool {
 
 impl Image {
     /// Returns the pages of a file: the file itself, or a copy that includes its WAL and has pages of the right size.
-    pub(crate) fn of(file: &mut SqliteFile, path: &Path) -> Result<Image> {
+    pub(crate) fn of(file: &mut SqliteFile, path: &Path, has_other_order: bool) -> Result<Image> {
         let mut begin = [0; 20];
         File::open(path)
             .and_then(|mut file| file.read_exact(&mut begin))
@@ -65,13 +67,8 @@ impl Image {
             let copied = file.copy_to(path);
             copied.map_err(|error| format!("cannot copy it to {}: {error}", path.display()))?;
         } else {
-            file.run(&format!("PRAGMA page_size = {PAGE_SIZE}"))?;
-            file.vacuum_into(path).map_err(|error| {
-                format!(
-                    "its {page_size}-byte pages cannot be converted: {error}: run `PRAGMA journal_mode=DELETE; \
-                     PRAGMA page_size={PAGE_SIZE}; VACUUM` on the file in its application"
-                )
-            })?;
+            convert_page_size(file, has_other_order, path)
+                .map_err(|error| String::from_utf8_lossy(&error.message).into_owned())?;
         }
         let bytes = fs::metadata(path)?.len();
         Ok(Image { input, bytes })

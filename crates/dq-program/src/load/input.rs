@@ -4,6 +4,7 @@ use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use dq_vfs::sqlite_image::copy_with_journals;
 use dq_vfs::{Db, Vfs};
 use dq_wire::codes::{CANTOPEN, READONLY};
 
@@ -82,29 +83,22 @@ impl Input {
             opened => return opened,
         }
         let recovered = Input::temporary()?;
-        for suffix in ["", "-wal", "-journal"] {
-            let part = with_suffix(&self.path, suffix);
-            if part.exists() {
-                copy(&part, &with_suffix(&recovered.path, suffix))?;
-            }
-        }
+        copy_with_journals(&self.path, &recovered.path).map_err(|error| {
+            format!(
+                "cannot copy it, with its WAL or journal, to {}: {error}",
+                recovered.path.display()
+            )
+        })?;
         Db::recover_file(&vfs, &recovered.path)?;
         *self = recovered;
         open(&self.path)
     }
 }
 
-/// Unlike `fs::copy`, this reads pipes, and makes a writable copy of a read-only file.
+/// Unlike `fs::copy`, this reads pipes.
 fn copy(from: &Path, to: &Path) -> Result<()> {
     let mut source =
         File::open(from).map_err(|error| format!("cannot read {}: {error}", from.display()))?;
     let copied = File::create_new(to).and_then(|mut copy| io::copy(&mut source, &mut copy));
     copied.map(drop).map_err(|error| at(to, &error).into())
-}
-
-/// Returns the path of a database's WAL or journal.
-pub(crate) fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
-    let mut path = path.as_os_str().to_owned();
-    path.push(suffix);
-    path.into()
 }

@@ -31,7 +31,7 @@ use std::path::Path;
 
 use dq_backup::internals::Download;
 use dq_client::{ErrorKind, Outcome, Session};
-use dq_vfs::{PAGE_SIZE, Vfs};
+use dq_vfs::Vfs;
 use dq_wire::codes::FULL;
 use indicatif::ProgressBar;
 
@@ -231,8 +231,9 @@ impl Source {
 
     /// Returns whether a database is an exact copy of this file.
     pub(crate) fn is_loaded_as(&self, download: Download) -> Result<bool> {
+        // The image is only compared, so the order of its indexes does no harm.
         Ok(self.form == Form::Database
-            && Image::of(&mut self.open()?, &self.input.path)?.equals(download)?)
+            && Image::of(&mut self.open()?, &self.input.path, false)?.equals(download)?)
     }
 
     fn has_other_order(&self) -> bool {
@@ -263,15 +264,10 @@ impl Source {
         if must_index && by_sql::is_possible(file, session)? {
             bail!("the node has to compute its indexes");
         }
-        if self.has_other_order() && file.texts("PRAGMA page_size")?[0][0] != PAGE_SIZE.to_string()
-        {
-            bail!(
-                "its page size is not 4096: run `PRAGMA journal_mode=DELETE; PRAGMA page_size=4096; VACUUM` in its application"
-            );
-        }
         // If this fails for lack of space, SQL needs no temporary copy. Counting reads the whole file, for which other
         // writers need not wait.
-        Ok((Image::of(file, &self.input.path)?, file.count()?))
+        let image = Image::of(file, &self.input.path, self.has_other_order())?;
+        Ok((image, file.count()?))
     }
 }
 

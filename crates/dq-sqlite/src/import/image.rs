@@ -9,9 +9,10 @@ use dq_client::internals::pages::NumberedPage;
 use dq_os::file::with_suffix;
 use dq_sqlite_vfs::originals::is_in_use;
 use dq_vfs::sqlite_file::SqliteFile;
+use dq_vfs::sqlite_image::{convert_page_size, copy_with_journals};
 use dq_vfs::{Db, PAGE_SIZE, PENDING_BYTE_PAGE, Vfs};
 use dq_wire::sqlite_header::{self, CHANGE_COUNTER, FORMAT, PAGE_COUNT, SCHEMA_COOKIE, VALID_FOR};
-use libsqlite3_sys::{SQLITE_BUSY, SQLITE_CORRUPT, SQLITE_ERROR, SQLITE_FULL, SQLITE_NOTADB};
+use libsqlite3_sys::{SQLITE_BUSY, SQLITE_CORRUPT, SQLITE_FULL, SQLITE_NOTADB};
 
 use super::io_error;
 use crate::Error;
@@ -37,7 +38,7 @@ impl Image {
             ));
         }
         let scratch = Scratch::with_copy(path).map_err(|error| {
-            let Error { code, message } = io_error(error);
+            let Error { code, message, .. } = io_error(error);
             let message = format!(
                 "cannot make a working copy in its directory: {message}: move it, with its -wal file, to a writable \
                  directory that has space for a copy, and import it from there"
@@ -66,15 +67,9 @@ impl Image {
         }
         let findings = file.check().map_err(refusal)?;
         if page_size != PAGE_SIZE as u64 {
-            if findings.has_other_order {
-                return Err(unconverted(
-                    "an index has another order than dq's SQLite gives it".into(),
-                ));
-            }
             copy = scratch.0.join("converted");
-            (file.run(&format!("PRAGMA page_size = {PAGE_SIZE}")))
-                .and_then(|()| file.vacuum_into(&copy))
-                .map_err(unconverted)?;
+            convert_page_size(&mut file, findings.has_other_order, &copy)
+                .map_err(|error| Error::new(error.code, String::from_utf8_lossy(&error.message)))?;
             size = copy.metadata().map_err(io_error)?.len();
         }
         drop(file);
@@ -138,14 +133,7 @@ impl Scratch {
             fs::remove_dir_all(&scratch.0)?;
         }
         DirBuilder::new().mode(0o700).create(&scratch.0)?;
-        for suffix in ["", "-wal", "-journal"] {
-            let part = with_suffix(path, suffix);
-            if part.try_exists()? {
-                // `fs::copy` would keep a read-only file read-only.
-                let mut copy = File::create_new(with_suffix(&scratch.copy(), suffix))?;
-                io::copy(&mut File::open(part)?, &mut copy)?;
-            }
-        }
+        copy_with_journals(path, &scratch.copy())?;
         Ok(scratch)
     }
 
@@ -193,14 +181,4 @@ fn corrupt(why: &str) -> Error {
          import NEW"
     );
     Error::new(SQLITE_CORRUPT, message)
-}
-
-/// Keeps SQLite's code, which tells a missing collation from a full disk.
-fn unconverted(why: Box<dyn std::error::Error>) -> Error {
-    let code = why.downcast_ref::<dq_vfs::Error>().map(|it| it.code);
-    let message = format!(
-        "its page size cannot be converted: {why}: run `PRAGMA journal_mode=DELETE; PRAGMA page_size={PAGE_SIZE}; VACUUM` \
-         on the file in its application"
-    );
-    Error::new(code.unwrap_or(SQLITE_ERROR), message)
 }
