@@ -184,6 +184,12 @@ impl Error {
         }
     }
 
+    /// Reports a response that cannot be decoded.
+    #[doc(hidden)]
+    pub fn malformed(error: dq_wire::DecodeError) -> Error {
+        Error::new(ErrorKind::Protocol, format!("response: {error}")).with_outcome(Outcome::Unknown)
+    }
+
     /// Replaces the server's error for executing a query with one that suggests the right method.
     pub(crate) fn or_use_query(mut self) -> Error {
         if self.message == "rows yielded when none expected for EXEC request" {
@@ -348,13 +354,6 @@ impl fmt::Display for Error {
 impl std::error::Error for Error {
     fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
         self.source.as_ref().map(|error| error as _)
-    }
-}
-
-impl Error {
-    /// Reports a response that cannot be decoded.
-    pub(crate) fn malformed(error: dq_wire::DecodeError) -> Error {
-        Error::new(ErrorKind::Protocol, format!("response: {error}")).with_outcome(Outcome::Unknown)
     }
 }
 

@@ -132,7 +132,8 @@ impl Boot<'_> {
                 _ => opened = second,
             }
         }
-        let (mut recovered, mut writer, ((databases, checkpoint), has_crashed, committed)) = opened?;
+        let (mut recovered, mut writer, ((databases, checkpoint), has_crashed, committed)) =
+            opened?;
         if disk.directory().is_some() && disk.open(PAGE_FILE).is_ok() {
             // An older snapshot may be a checkpoint, whose slots are about to be reused or deleted.
             writer.remove_older_snapshots().map_err(StartError::disk)?;

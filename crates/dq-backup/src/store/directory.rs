@@ -56,7 +56,7 @@ impl Directory {
     fn if_found<T>(&self, path: &Path, result: io::Result<T>) -> Response<Option<T>> {
         match result {
             Err(error) if error.kind() == io::ErrorKind::NotFound => self
-                .root()
+                .root
                 .metadata()
                 .map(|_| None)
                 .map_err(failed_at(&self.root)),

@@ -105,7 +105,9 @@ impl LocalNode {
 /// A cluster, as its leader describes it.
 #[derive(Debug, Clone)]
 pub struct Found {
+    /// Its members.
     pub members: Vec<Member>,
+    /// Its identity, unless C dqlite has created it.
     pub cluster: Option<ClusterId>,
     /// The generation of the leader's log. C dqlite does not report it.
     pub generation: Option<Generation>,

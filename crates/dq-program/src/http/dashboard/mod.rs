@@ -39,7 +39,7 @@ pub(crate) struct Dashboard {
     history: History,
     cluster: Arc<Cluster<'static>>,
     /// `None` without a leader that lists them.
-    databases: Cached<Option<Arc<Vec<Database>>>>,
+    databases: Cached<Option<Arc<Vec<DatabaseInfo>>>>,
     /// The statements of all clients, each with the id of its member.
     statements: Cached<Arc<[(u64, ActiveStatement)]>>,
     /// The database for the dashboard's SQL console, or `None` if SQL is disabled.

@@ -44,7 +44,7 @@ pub(super) async fn run(mut connection: Connection, batch: Arc<Encoded>) -> Resu
 }
 
 fn run_scripts(session: &mut Session, encoded: &Encoded) -> Result<Vec<u8>> {
-    let batch = Batch::decode(&encoded.body, encoded.read_only)?;
+    let batch = Batch::decode(&encoded.body, encoded.read_only).map_err(Error::malformed)?;
     let options = batch.options;
     let mut out = ResultsEncoder::default();
     let empty = out.size();
