@@ -95,8 +95,12 @@ fn undeclared(listing: &str) -> BTreeSet<&str> {
 
 #[test]
 fn signatures_name_only_stable_types() {
-    // Of the standard library, and of the crates that a feature names.
-    const OUTSIDE: &str = "dq_client";
+    // From the standard library, and from chrono, time, uuid, serde and futures, which a program asks for with a feature.
+    const OUTSIDE: &str = "
+        Arc AsRef Box Clone Copy Cow Debug Default Deref DerefMut Display Drop Duration FnMut FnOnce From FromStr Future Into
+        IntoIterator Option Output Path PathBuf RangeBounds Self Send Sized SocketAddr String Sync SystemTime ToOwned Vec
+        DateTime NaiveDate NaiveDateTime NaiveTime TimeZone Utc  Date OffsetDateTime PrimitiveDateTime Time  Uuid
+        Deserialize DeserializeOwned Deserializer Serialize  FusedStream Stream  dq_client";
     let crates = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let read =
         |name| fs::read_to_string(crates.join(name).join(listing::RECORD)).expect("recorded");
