@@ -150,7 +150,7 @@ impl BackupBuilder {
                 "this node has backups already: for a second location, run `dq-server backup --follow`",
             ));
         }
-        let source = Arc::new(Local::new(node, dir, &*store, &settings).map_err(Error::new)?);
+        let source = Arc::new(Local::new(node, dir, &settings).map_err(Error::new)?);
         // The leader needs these options, even if the store does not respond.
         source.report(&Progress::default());
         let owes_last_changes = settings.changes_every.is_some();

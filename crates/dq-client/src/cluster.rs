@@ -277,7 +277,7 @@ impl<'c> Cluster<'c> {
     }
 
     /// Returns the active statements and open transactions on the node at `address`, oldest first. Returns `None` if
-    /// the node runs C dqlite or a release of dq that cannot list them.
+    /// the node runs C dqlite, which cannot list them.
     ///
     /// # Errors
     /// Fails if the node is unreachable.

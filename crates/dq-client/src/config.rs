@@ -196,7 +196,7 @@ impl Config {
     /// and refers to the user by `name` in its log. This never adds to the rights of the certificate, or to those of an
     /// earlier call.
     ///
-    /// C dqlite and earlier releases of dq cannot enforce rights. Calls that would reach such a node fail with
+    /// C dqlite cannot enforce rights. Calls that would reach such a node fail with
     /// [`ErrorKind::Unsupported`](crate::ErrorKind::Unsupported), unless `rights` allows everything.
     pub fn restrict(mut self, name: &str, rights: Rights) -> Config {
         let rights = match &self.restriction {

@@ -277,7 +277,7 @@ impl Pool {
     /// Runs a [`Batch`] as one write transaction, in a single request. It is retried according to [`Config::retry`] if
     /// it had no effect.
     ///
-    /// If the leader runs C dqlite, or dq 0.3 or earlier, the statements are sent one by one, as in
+    /// If the leader runs C dqlite, the statements are sent one by one, as in
     /// [`Pool::transaction`]. That is slower, but has the same results.
     ///
     /// # Errors

@@ -55,7 +55,7 @@ pub struct NodeStatus {
     pub silent: Vec<u64>,
     /// The node has lost its log, and will not vote until it has caught up from a leader.
     pub has_no_vote: bool,
-    /// The node's detailed report. Empty if the node runs a release that does not send one.
+    /// The node's detailed report. Empty if it cannot be decoded.
     pub report: NodeReport,
 }
 

@@ -17,7 +17,6 @@ use dq_wire::BackupSettings;
 use super::members::{Others, Poll};
 use super::{Owner, Progress, Settings};
 use crate::Result;
-use crate::store::Store;
 
 /// How long a quorum may take to confirm a sample.
 const CONFIRM_TIMEOUT: Duration = Duration::from_millis(2500);
@@ -111,12 +110,7 @@ pub(crate) struct Local {
 }
 
 impl Local {
-    pub(crate) fn new(
-        node: &Node,
-        directory: &Path,
-        _: &dyn Store,
-        settings: &Settings,
-    ) -> Result<Local> {
+    pub(crate) fn new(node: &Node, directory: &Path, settings: &Settings) -> Result<Local> {
         Ok(Local {
             id: node.id(),
             directory: directory.to_owned(),

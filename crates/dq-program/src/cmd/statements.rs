@@ -105,7 +105,7 @@ pub(crate) fn gather<'m>(
                 listed.extend(statements.into_iter().map(|statement| (*id, statement)));
             }
             Ok(None) => silent.push(format!(
-                "node {id} runs a release that cannot list statements"
+                "node {id} runs C dqlite, which cannot list statements"
             )),
             Err(error) => silent.push(format!("node {id} at {address}: {error}")),
         }

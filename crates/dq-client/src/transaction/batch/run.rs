@@ -1,4 +1,4 @@
-//! One attempt at a batch: as a single request, or statement by statement if the leader is C dqlite or dq up to 0.3.
+//! One attempt at a batch: as a single request, or statement by statement if the leader is C dqlite.
 //!
 //! Those releases of dq have a batch request too, but it checks no row counts, and it resets the session, which would
 //! drop the pool's [`Config::setup`](crate::Config::setup).

@@ -70,7 +70,7 @@ fn first_group_of_the_client_is_taken() {
         for groups in [
             // Go's order.
             &[X25519, SECP256R1, SECP384R1][..],
-            // The order of dq 0.7.0.
+            // A client that prefers the slowest.
             &[SECP384R1, X25519, SECP256R1],
             &[SECP256R1, SECP384R1],
             &[SECP384R1],
