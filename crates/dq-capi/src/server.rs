@@ -15,7 +15,7 @@
 
 use std::ffi::c_void;
 use std::fs::{self};
-use std::io::{self, Write};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError, Sender};
