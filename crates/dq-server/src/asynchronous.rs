@@ -17,6 +17,7 @@ use dq_client::{
 };
 use tokio::task::coop;
 
+use crate::freshness::Need;
 use crate::handle::ready::POLL_INTERVAL;
 use crate::handle::{Node, NodeBuilder, StartError, StopError};
 use crate::reader::{CancelOnDrop, Changes, Reader, Watch, is_too_long};
@@ -418,7 +419,7 @@ impl Node {
     pub async fn ready(&self) -> Result<()> {
         let (shared, mut has_warned) = (self.readers().shared(), false);
         loop {
-            match shared.confirmed(Duration::ZERO, ROUND).await {
+            match shared.wait_async(Need::Latest, ROUND).await {
                 Err(error) if error.kind() == ErrorKind::NoLeader => {
                     // The node itself logs every other reason. Being a spare is only a problem for those who wait.
                     if shared.is_spare() && !std::mem::replace(&mut has_warned, true) {

@@ -28,6 +28,11 @@ pub mod exec {
     pub use crate::exec::{Finished, Job, Outcome, run, run_with_notice};
 }
 
+/// The rules for reads.
+pub mod freshness {
+    pub use crate::freshness::*;
+}
+
 /// The values behind [`Metrics`](crate::Metrics).
 pub mod metrics {
     pub use crate::metrics::*;

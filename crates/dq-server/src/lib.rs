@@ -145,6 +145,7 @@ mod boot;
 mod config;
 mod error;
 mod exec;
+mod freshness;
 mod handle;
 #[doc(hidden)]
 pub mod internals;

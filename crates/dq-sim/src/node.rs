@@ -386,7 +386,7 @@ impl Clock {
     }
 
     /// Returns its time at `now`, in microseconds.
-    fn micros(&self, now: u64) -> u64 {
+    pub(crate) fn micros(&self, now: u64) -> u64 {
         self.local + (now - self.base) * self.rate / 1_000_000
     }
 

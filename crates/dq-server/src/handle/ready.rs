@@ -10,6 +10,7 @@ use dq_raft::ReadMode;
 use dq_wire::Role;
 
 use super::Node;
+use crate::freshness::Need;
 use crate::io::mailbox::Mail;
 
 /// How often the membership is checked.
@@ -58,7 +59,7 @@ impl Node {
     /// `NoLeader` on timeout, with the reason in the message. `Closed` if the node has stopped.
     pub fn wait_ready(&self, timeout: Duration) -> Result<()> {
         let began = Instant::now();
-        if let Err(error) = self.readers().shared().confirm(Duration::ZERO, timeout) {
+        if let Err(error) = self.readers().shared().wait(Need::Latest, timeout) {
             return match error.kind() {
                 // The leader runs C dqlite, so readers forward their queries to it.
                 ErrorKind::Unsupported => Ok(()),
@@ -96,7 +97,7 @@ impl Node {
     /// - `Closed` if the node has stopped.
     pub fn catch_up(&self, timeout: Duration) -> Result<()> {
         self.check_can_catch_up()?;
-        let confirmed = self.readers().shared().confirm(Duration::ZERO, timeout);
+        let confirmed = self.readers().shared().wait(Need::Latest, timeout);
         confirmed.map_err(not_caught_up)
     }
 
@@ -109,7 +110,7 @@ impl Node {
     #[cfg(feature = "tokio")]
     pub async fn catch_up_async(&self, timeout: Duration) -> Result<()> {
         self.check_can_catch_up()?;
-        let confirmed = self.readers().shared().confirmed(Duration::ZERO, timeout);
+        let confirmed = self.readers().shared().wait_async(Need::Latest, timeout);
         confirmed.await.map_err(not_caught_up)
     }
 

@@ -14,6 +14,7 @@ use super::request::restore_only::BackupLocation;
 use super::sessions::connection::{ConnId, Origin};
 use super::{Polled, ReceivedSnapshot};
 use crate::exec::{Finished, Job};
+use crate::freshness::Wait;
 
 /// Something that happened outside the node.
 #[derive(Debug)]
@@ -69,9 +70,8 @@ pub enum Input<'a> {
     Polled(Vec<Polled>),
     /// The host application wants to read, and waits for [`Output::ReadReady`]. Its read ids start at
     /// [`PROGRAM_READS`](super::request::read_confirmation::PROGRAM_READS) and are never reused.
-    Read(ReadId),
-    /// The same for a local read that has seen this log index. It always needs [`Input::ReadEnded`].
-    LocalRead(ReadId, u64),
+    /// Unless it waits for a confirmation, it may be reported twice, and always needs [`Input::ReadEnded`].
+    Read(ReadId, Wait),
     /// A read by the host application has finished or given up.
     ReadEnded(ReadId),
     /// The leader's response to the [`Output::AskReadIndex`] in this slot.

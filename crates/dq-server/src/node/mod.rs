@@ -187,8 +187,7 @@ impl Replica {
             }
             Input::SnapshotReceived(conn, received) => self.snapshot_received(conn, *received),
             Input::Polled(responses) => self.polled(&responses),
-            Input::Read(id) => self.read_arrived(id),
-            Input::LocalRead(id, seen) => self.local_read_arrived(id, seen),
+            Input::Read(id, wait) => self.hold_read(id, wait),
             Input::ReadEnded(id) => {
                 self.leadership.reads.forget(id);
                 self.databases.pins.unpin(id);

@@ -9,6 +9,7 @@ use crossbeam_channel::Sender;
 use super::invalidation::{Bell, WatchId, Watched};
 use super::registry::ConfirmationSender;
 use super::shared::{Database, ReaderPin};
+use crate::freshness::Wait;
 use crate::node::request::read_confirmation::ReadId;
 
 /// A reader's report or request.
@@ -29,9 +30,7 @@ pub(crate) enum ReaderMail {
     /// A reader has opened a connection.
     ReaderPin(Arc<ReaderPin>),
     /// A read is waiting for the applied versions to be recent enough.
-    Read(ReadId, ConfirmationSender),
-    /// A local read is waiting for this log index.
-    LocalRead(ReadId, u64, ConfirmationSender),
+    Read(ReadId, Wait, ConfirmationSender),
     /// A read has given up waiting, or a read of an old version has finished.
     ReadEnded(ReadId),
 }

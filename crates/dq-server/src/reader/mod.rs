@@ -44,6 +44,7 @@ pub use stream::WatchStream;
 use threads::warm_up;
 pub use watch::Watch;
 
+use crate::freshness::Need;
 use crate::handle::open_file_limit;
 
 mod allowance;
@@ -59,13 +60,13 @@ pub mod pages;
 mod point_read;
 pub(crate) mod pools;
 pub(crate) mod registry;
-mod replay;
 mod result_hash;
 pub(crate) mod shared;
 #[cfg(feature = "tokio")]
 mod stream;
 #[cfg(feature = "tokio")]
 mod threads;
+mod wait;
 mod watch;
 
 /// How many idle connections a database may keep even if the node's readers exceed their memory limit.
@@ -113,7 +114,7 @@ type Outcome = Result<Arc<[Column]>>;
 pub struct Reader {
     shared: Arc<Shared>,
     database: Arc<Database>,
-    freshness: Freshness,
+    need: Need,
     timeout: Duration,
     interrupter: Option<Interrupter>,
     pace: Pace,
@@ -204,21 +205,13 @@ impl Readers {
     }
 }
 
-#[derive(Debug, Clone, Copy)]
-enum Freshness {
-    /// Whatever has been applied here.
-    Local,
-    /// Every write acknowledged at least this long before the read. Zero makes it linearizable.
-    AtMost(Duration),
-}
-
 impl Reader {
     /// Creates a reader and makes sure that it has a connection, which fails if SQLite rejects the name.
     fn open(shared: Arc<Shared>, database: Arc<Database>, leader: Pool) -> Result<Reader> {
         let reader = Reader {
             shared,
             database,
-            freshness: Freshness::AtMost(Duration::ZERO),
+            need: Need::Latest,
             timeout: TIMEOUT,
             interrupter: None,
             pace: Pace::Free,
@@ -232,8 +225,13 @@ impl Reader {
     /// started. It only contacts the leader if no reader on this node has done so within that time.
     #[must_use = "this reader stays as it is"]
     pub fn at_most(&self, age: Duration) -> Reader {
+        let age = u64::try_from(age.as_micros()).unwrap_or(u64::MAX);
         Reader {
-            freshness: Freshness::AtMost(age),
+            need: if age == 0 {
+                Need::Latest
+            } else {
+                Need::Within(age)
+            },
             ..self.clone()
         }
     }
@@ -249,7 +247,7 @@ impl Reader {
     #[must_use = "this reader stays as it is"]
     pub fn local(&self) -> Reader {
         Reader {
-            freshness: Freshness::Local,
+            need: Need::Any,
             ..self.clone()
         }
     }
@@ -396,49 +394,36 @@ impl Reader {
     /// Returns whether a query runs here without waiting for another node.
     #[cfg(feature = "tokio")]
     pub(crate) fn stays_local(&self) -> bool {
-        matches!(self.freshness, Freshness::Local)
-            && !self.shared.is_left_behind()
-            && !self.shared.awaits_replay()
+        self.need == Need::Any && self.shared.admit(Need::Any) == crate::freshness::Verdict::Now
     }
 
     /// Waits until [`Reader::local`] is fresh enough for this reader.
     #[cfg(feature = "tokio")]
     pub(crate) async fn confirmed(&self) -> Result<()> {
-        if matches!(self.freshness, Freshness::Local) {
-            self.shared.replayed(self.timeout).await?;
+        self.shared.wait_async(self.need, self.timeout).await?;
+        if self.is_sent_away() {
+            let message = "this node does not replicate data";
+            return Err(dq_client::Error::new(ErrorKind::Unsupported, message));
         }
-        match self.freshness {
-            Freshness::AtMost(age) => self.shared.confirmed(age, self.timeout).await,
-            Freshness::Local if self.shared.is_left_behind() => {
-                let message = "this node does not replicate data";
-                Err(dq_client::Error::new(ErrorKind::Unsupported, message))
-            }
-            Freshness::Local => Ok(()),
-        }
+        Ok(())
+    }
+
+    fn is_sent_away(&self) -> bool {
+        self.need == Need::Any && self.shared.sends_away(Need::Any)
     }
 
     fn read(&self, sql: &str, params: &dyn Params, take: Take<'_>) -> Outcome {
         let bindings = params.bindings()?;
         self.shared.check_not_stopped()?;
-        let confirmed = match self.freshness {
-            Freshness::AtMost(age) => self.shared.confirm(age, self.timeout),
-            // A short query runs on a task, which has waited already and must not block.
-            Freshness::Local if self.pace == Pace::Short => Ok(()),
-            Freshness::Local => self.shared.await_replay(self.timeout),
-        };
-        if matches!(self.freshness, Freshness::Local)
-            && self.shared.is_left_behind()
-            && !matches!(self.pace, Pace::Short)
-            && self.is_query(sql)?
-        {
-            return leader::read(&self.leader, sql, params, take);
-        }
-        if let Err(error) = confirmed {
-            return if error.kind() == ErrorKind::Unsupported && self.is_query(sql)? {
-                leader::read(&self.leader, sql, params, take)
-            } else {
-                Err(error)
-            };
+        // A short query runs on a task, which has waited already and must not block.
+        if self.pace != Pace::Short {
+            let waited = self.shared.wait(self.need, self.timeout);
+            let has_c_leader =
+                (waited.as_ref()).is_err_and(|it| it.kind() == ErrorKind::Unsupported);
+            if (has_c_leader || self.is_sent_away()) && self.is_query(sql)? {
+                return leader::read(&self.leader, sql, params, take);
+            }
+            waited?;
         }
         self.with_connection(|connection| {
             connection.read(&self.database, sql, &bindings, self.pace, take)
@@ -519,7 +504,7 @@ impl fmt::Debug for Reader {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Reader")
             .field("database", &self.database.name)
-            .field("freshness", &self.freshness)
+            .field("need", &self.need)
             .field("timeout", &self.timeout)
             .finish_non_exhaustive()
     }

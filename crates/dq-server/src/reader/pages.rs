@@ -17,6 +17,7 @@ use super::Readers;
 use super::mail::ReaderMail;
 use super::shared::{Database, ReaderPin, Shared};
 use crate::error::{NOT_LEADER, Refusal, SNAPSHOT_TOO_OLD};
+use crate::freshness::Need;
 use crate::node::databases::change_log::{canonical, version_id};
 
 /// Reads pages of one database for one SQLite connection.
@@ -114,7 +115,7 @@ impl PageReader {
 
     /// Returns whether this node's data is no longer kept current, so that pages have to come from the leader.
     pub fn is_left_behind(&self) -> bool {
-        self.shared.is_left_behind()
+        self.shared.sends_away(Need::Seen(0))
     }
 
     /// Pins a version that includes every write acknowledged so far.
@@ -123,7 +124,7 @@ impl PageReader {
     /// No leader confirms the version in time, the leader runs C dqlite, or the node has stopped.
     pub fn pin(&mut self, timeout: Duration) -> Result<PinnedVersion, PageError> {
         self.shared.check_running()?;
-        let confirmed = self.shared.confirm(Duration::ZERO, timeout);
+        let confirmed = self.shared.wait(Need::Latest, timeout);
         confirmed.map_err(|error| unconfirmed(error, timeout))?;
         Ok(self.pin_local())
     }
@@ -138,9 +139,11 @@ impl PageReader {
         timeout: Duration,
     ) -> Result<(), PageError> {
         self.shared.check_running()?;
-        watermark
-            .read(|seen| Ok((self.shared.catch_up(seen, timeout)?, ())))
-            .map_err(|error| unconfirmed(error, timeout))
+        let catch_up = |seen| {
+            self.shared.wait(Need::Seen(seen), timeout)?;
+            Ok((self.shared.standing().applied.unwrap_or(0), ()))
+        };
+        (watermark.read(catch_up)).map_err(|error| unconfirmed(error, timeout))
     }
 
     /// Returns this node's committed version, without pinning it.

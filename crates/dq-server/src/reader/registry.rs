@@ -18,6 +18,7 @@ use dq_vfs::Version;
 use super::invalidation::{Bell, Confirmation, WatchId, Watched, Watches};
 use super::pools::ClusterView;
 use super::shared::{Database, PinState, ReaderPin, Shared, WatchCounts};
+use crate::freshness::Standing;
 use crate::io::sys::clock::now_micros;
 use crate::node::Replica;
 use crate::node::request::read_confirmation::{NoReadIndex, ReadId};
@@ -98,8 +99,10 @@ pub(crate) struct ReaderRegistry {
     shared: Arc<Shared>,
     /// The databases that have been opened for reading.
     databases: HashMap<Bytes, Opened>,
-    /// Stays set when they are forgotten, because the published lease must still be kept up to date.
+    /// Stays set when they are forgotten, because the published standing must still be kept up to date.
     has_opened: bool,
+    /// The standing as it was last published.
+    standing: Standing,
     /// The last leader that the node has known, and its term.
     followed: Option<(u64, Member)>,
     /// The index of the committed configuration and the identity, as they were last published.
@@ -135,6 +138,7 @@ impl ReaderRegistry {
             shared,
             databases: HashMap::new(),
             has_opened: false,
+            standing: Standing::UNKNOWN,
             followed: None,
             published: None,
             watches: HashMap::new(),
@@ -340,9 +344,12 @@ impl ReaderRegistry {
     }
 
     /// Shortens the lease under which reads need no confirmation. Called after an input, before its outputs are
-    /// executed. `time` is in milliseconds.
-    pub(crate) fn confirm_no_later_than(&self, time: u64) {
-        self.shared.confirm_no_later_than(time);
+    /// executed. `time` is in microseconds.
+    pub(crate) fn confirm_no_later_than(&mut self, time: u64) {
+        if time < self.standing.confirmed_until {
+            self.standing.confirmed_until = time;
+            self.shared.publish(self.standing);
+        }
     }
 
     /// Publishes the node's term, at the same moment.
@@ -350,34 +357,24 @@ impl ReaderRegistry {
         self.shared.follower.set(state);
     }
 
-    /// Sets the end of that lease, once all outputs have been executed.
-    pub(crate) fn confirm_until(&self, time: u64) {
-        self.shared.confirm_until(time);
-    }
-
-    /// Publishes the log index that local reads see, once all outputs have been executed.
-    pub(crate) fn set_local_read_index(&self, index: Option<u64>) {
-        self.shared
-            .local_read_index
-            .store(index.unwrap_or(0), Ordering::Release);
-    }
-
-    /// Publishes whether the node's data is no longer kept current.
-    pub(crate) fn set_left_behind(&self, is_left_behind: bool) {
-        self.shared.set_left_behind(is_left_behind);
-    }
-
-    /// Publishes what even the first reader has to know, once all outputs have been executed.
-    pub(crate) fn observe(&self, node: &Replica) {
+    /// Publishes the node's standing, once all outputs have been executed.
+    pub(crate) fn observe(&mut self, node: &Replica) {
         let is_spare = node.is_idle_spare();
         if self.shared.is_spare() != is_spare {
             self.shared.is_spare.store(is_spare, Ordering::Relaxed);
         }
-        if self.shared.awaits_replay() && !node.awaits_replay() {
-            if node.is_rebuilding() {
-                self.shared.set_left_behind(true);
-            }
-            self.shared.awaits_replay.store(false, Ordering::Release);
+        if !self.has_opened {
+            return;
+        }
+        let standing = node.standing();
+        let standing = Standing {
+            confirmed_at: None,
+            // Once local reads have run, there is nothing left to protect.
+            awaits_replay: standing.awaits_replay && self.standing.awaits_replay,
+            ..standing
+        };
+        if std::mem::replace(&mut self.standing, standing) != standing {
+            self.shared.publish(standing);
         }
     }
 

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   event loop ── newest version of a database ─────────────▶ readers
-//!              ── end of the read lease ────────────────────▶
+//!              ── the node's standing ──────────────────────▶
 //!              ◀─ version that a connection pins, if old ───
 //! ```
 //!
@@ -16,7 +16,7 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use atomic_waker::AtomicWaker;
 use bytes::Bytes;
-use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
+use crossbeam_channel::{Receiver, Sender, bounded};
 use dq_client::internals::gate::Gate;
 use dq_client::internals::pages::OwnNode;
 use dq_client::{Error, ErrorKind, Result};
@@ -29,12 +29,11 @@ use super::connection::Connection;
 use super::mail::ReaderMail;
 use super::pages::follower::PublishedState;
 use super::pools::ClusterView;
-use super::registry::{ConfirmationReceiver, ConfirmationSender};
 #[cfg(feature = "tokio")]
 use super::threads::ReadThreads;
 use crate::config::Settings;
+use crate::freshness::Standing;
 use crate::io::mailbox::{Mail, Mailbox};
-use crate::io::sys::clock::now_micros;
 use crate::node::request::read_confirmation::{NoReadIndex, PROGRAM_READS, ReadId};
 use crate::node::sessions::stats::log_slow_statement;
 
@@ -46,15 +45,11 @@ pub(crate) struct Shared {
     /// The PRAGMA statements that configure each new connection.
     pub(super) pragmas: Vec<String>,
     pub(crate) read_mode: ReadMode,
-    /// The end of the leader's lease, in milliseconds. Reads that start before it need no confirmation.
-    confirmed_until: AtomicU64,
+    /// What the node can promise about the versions that readers see. It lacks `confirmed_at`, which readers set themselves.
+    standing: ArcSwap<Standing>,
     /// Every write acknowledged before this time (in microseconds) is applied here. 0 until the first confirmation.
-    confirmed_at: AtomicU64,
-    /// A log index whose versions readers can see, or 0 if the node serves no local reads.
-    pub(super) local_read_index: AtomicU64,
-    is_left_behind: AtomicBool,
+    pub(super) confirmed_at: AtomicU64,
     pub(super) is_spare: AtomicBool,
-    pub(super) awaits_replay: AtomicBool,
     /// Set when the node has stopped, to its fatal error or an empty string.
     stopped: OnceLock<String>,
     /// A channel whose sender is dropped then.
@@ -180,11 +175,8 @@ impl Shared {
             vfs,
             pragmas,
             read_mode,
-            confirmed_until: AtomicU64::new(0),
+            standing: ArcSwap::from_pointee(Standing::UNKNOWN),
             confirmed_at: AtomicU64::new(0),
-            local_read_index: AtomicU64::new(0),
-            is_left_behind: AtomicBool::new(false),
-            awaits_replay: AtomicBool::new(true),
             is_spare: AtomicBool::new(false),
             stopped: OnceLock::new(),
             stop_signal: (Mutex::new(Some(running)), stopped),
@@ -219,17 +211,19 @@ impl Shared {
         self.stop_signal.1.clone()
     }
 
-    /// Sets the end of the read lease, in milliseconds. Everything that the node has applied must be visible to
-    /// readers.
-    pub(crate) fn confirm_until(&self, time: u64) {
-        self.confirmed_until.store(time, Ordering::Release);
+    /// Returns what the node can promise now.
+    pub(super) fn standing(&self) -> Standing {
+        Standing {
+            confirmed_at: Some(self.confirmed_at.load(Ordering::Acquire)).filter(|at| *at != 0),
+            ..**self.standing.load()
+        }
     }
 
-    /// Like [`Shared::confirm_until`], but never extends the lease. Used while applied changes may not be visible to
-    /// readers yet.
-    pub(crate) fn confirm_no_later_than(&self, time: u64) {
-        if time < self.confirmed_until.load(Ordering::Relaxed) {
-            self.confirm_until(time);
+    /// Replaces the standing. Readers must be able to see everything that it promises.
+    pub(super) fn publish(&self, standing: Standing) {
+        let before = self.standing.swap(Arc::new(standing));
+        if (before.supply, before.awaits_replay) != (standing.supply, standing.awaits_replay) {
+            self.wake_all();
         }
     }
 
@@ -246,21 +240,9 @@ impl Shared {
         self.wake_all();
     }
 
-    /// Returns whether the node's data is no longer kept current, because it has become a spare or cannot store the log.
-    pub(super) fn is_left_behind(&self) -> bool {
-        self.is_left_behind.load(Ordering::Acquire)
-    }
-
     /// Returns whether the node knows that it is a spare.
     pub(crate) fn is_spare(&self) -> bool {
         self.is_spare.load(Ordering::Relaxed)
-    }
-
-    pub(super) fn set_left_behind(&self, is_left_behind: bool) {
-        if self.is_left_behind() != is_left_behind {
-            self.is_left_behind.store(is_left_behind, Ordering::Release);
-            self.wake_all();
-        }
     }
 
     fn wake_all(&self) {
@@ -270,7 +252,7 @@ impl Shared {
         }
     }
 
-    /// Registers a waker to be woken when the node stops or is left behind, if it still exists by then.
+    /// Registers a waker to be woken when the node stops, is left behind or has replayed its log, if it still exists by then.
     pub(super) fn wake_on_stop(&self, waker: &Arc<AtomicWaker>) {
         let is_live = |waker: &Weak<AtomicWaker>| waker.strong_count() > 0;
         push_live(
@@ -306,16 +288,6 @@ impl Shared {
         timestamp.fetch_max(at, Ordering::Release);
     }
 
-    /// Returns a time (in microseconds) such that every write acknowledged before it is applied here, or `None` if no
-    /// leader has ever confirmed one.
-    pub(super) fn confirmed_at(&self, now: u64) -> Option<u64> {
-        if self.confirmed_until.load(Ordering::Acquire) > now / 1000 {
-            Some(now)
-        } else {
-            Some(self.confirmed_at.load(Ordering::Acquire)).filter(|at| *at != 0)
-        }
-    }
-
     /// Fails a pending check if it has timed out or the leader does not support it.
     pub(super) fn check_expired(&self, check: &FreshnessCheck, now: u64) -> Result<()> {
         if self.unsupported_at.load(Ordering::Acquire) >= check.asked_at {
@@ -346,50 +318,6 @@ impl Shared {
         }
     }
 
-    /// Blocks until every write acknowledged more than `age` ago is applied here.
-    pub(crate) fn confirm(&self, age: Duration, timeout: Duration) -> Result<()> {
-        self.gate.check_process()?;
-        match self.request(age) {
-            None => Ok(()),
-            Some(request) => {
-                let response = request.response.wait(timeout);
-                request.settle(response, timeout)
-            }
-        }
-    }
-
-    /// Blocks until this node can serve a local read that has seen this log index. Returns an index that it has applied.
-    pub(super) fn catch_up(&self, seen: u64, timeout: Duration) -> Result<u64> {
-        if self.local_read_index.load(Ordering::Acquire) < seen.max(1) {
-            let (id, (reply, response)) = (self.next_read(), ConfirmationSender::new());
-            self.mailbox.send(ReaderMail::LocalRead(id, seen, reply));
-            let result = response.wait(timeout);
-            self.mailbox.send(ReaderMail::ReadEnded(id));
-            // Success says nothing about acknowledged writes, hence the time 0.
-            let request = Request {
-                shared: self,
-                id,
-                at: 0,
-                response,
-                is_settled: true,
-            };
-            request.settle(result, timeout)?;
-        }
-        Ok(self.local_read_index.load(Ordering::Acquire))
-    }
-
-    /// The async version of [`Shared::confirm`].
-    #[cfg(feature = "tokio")]
-    pub(crate) async fn confirmed(&self, age: Duration, timeout: Duration) -> Result<()> {
-        self.gate.check_process()?;
-        let Some(mut request) = self.request(age) else {
-            return Ok(());
-        };
-        let response =
-            dq_client::internals::local::clock::timeout(timeout, request.response.ready()).await;
-        request.settle(response.unwrap_or(Err(RecvTimeoutError::Timeout)), timeout)
-    }
-
     /// If tokio's clock is paused, holds it, and waits until every acknowledged write is applied here. It would otherwise jump
     /// to the caller's timeout while such a write is on its way.
     #[cfg(feature = "tokio")]
@@ -398,89 +326,15 @@ impl Shared {
     ) -> Option<dq_client::internals::local::clock::Hold> {
         let held = dq_client::internals::local::clock::hold()?;
         // Without a leader there is nothing to wait for.
-        let _ = self.confirmed(Duration::ZERO, Duration::from_secs(1)).await;
+        let _ = self
+            .wait_async(crate::freshness::Need::Latest, Duration::from_secs(1))
+            .await;
         Some(held)
-    }
-
-    /// Asks the event loop to confirm that every write acknowledged more than `age` ago is applied here. Returns `None`
-    /// if that is already known.
-    fn request(&self, age: Duration) -> Option<Request<'_>> {
-        let now = now_micros();
-        let age = u64::try_from(age.as_micros()).unwrap_or(u64::MAX);
-        // Both are checked before the version is pinned, so it can only be newer.
-        let leads = self.confirmed_until.load(Ordering::Acquire) > now / 1000;
-        let oldest = now.saturating_sub(age);
-        if leads || age > 0 && self.confirmed_at(now) >= Some(oldest) {
-            return None;
-        }
-        let id = self.next_read();
-        let (reply, response) = ConfirmationSender::new();
-        self.mailbox.send(ReaderMail::Read(id, reply));
-        Some(Request {
-            shared: self,
-            id,
-            at: now,
-            response,
-            is_settled: false,
-        })
     }
 
     /// Returns an id for a read.
     pub(crate) fn next_read(&self) -> ReadId {
         self.next_read.fetch_add(1, Ordering::Relaxed)
-    }
-}
-
-/// A pending read confirmation. Dropping it cancels the request.
-struct Request<'s> {
-    shared: &'s Shared,
-    id: ReadId,
-    /// When it was requested, in microseconds.
-    at: u64,
-    response: ConfirmationReceiver,
-    is_settled: bool,
-}
-
-impl Request<'_> {
-    fn settle(
-        mut self,
-        response: Result<Result<(), NoReadIndex>, RecvTimeoutError>,
-        timeout: Duration,
-    ) -> Result<()> {
-        self.is_settled = matches!(response, Ok(Ok(()) | Err(NoReadIndex::Unsupported)));
-        match response {
-            Ok(Ok(())) => {
-                self.shared
-                    .confirmed_at
-                    .fetch_max(self.at, Ordering::Release);
-                Ok(())
-            }
-            Ok(Err(NoReadIndex::Unsupported)) => Err(Error::new(
-                ErrorKind::Unsupported,
-                "the leader runs C dqlite, so only queries can be forwarded to it: SELECT, WITH, VALUES or EXPLAIN",
-            )),
-            Err(RecvTimeoutError::Timeout) if self.shared.is_spare() => {
-                let message = "this node is a spare, and receives no data unless it is promoted: if the cluster has all \
-                               its voters and standbys, allow more standbys with NodeBuilder::roles on every node";
-                Err(Error::new(ErrorKind::NoLeader, message))
-            }
-            Ok(Err(NoReadIndex::Later)) | Err(RecvTimeoutError::Timeout) => {
-                let message = format!(
-                    "no leader has confirmed within {timeout:?} that the local data is current: check that a majority \
-                     is running and that this node is still a member, or read possibly stale data with Reader::local"
-                );
-                Err(Error::new(ErrorKind::NoLeader, message))
-            }
-            Err(RecvTimeoutError::Disconnected) => Err(self.shared.stopped()),
-        }
-    }
-}
-
-impl Drop for Request<'_> {
-    fn drop(&mut self) {
-        if !self.is_settled {
-            self.shared.mailbox.send(ReaderMail::ReadEnded(self.id));
-        }
     }
 }
 

@@ -27,7 +27,8 @@ use super::long_run::LongRun;
 use super::mail::ReaderMail;
 use super::result_hash::ResultHash;
 use super::shared::FreshnessCheck;
-use super::{Freshness, Outcome, Reader, Take};
+use super::{Outcome, Reader, Take};
+use crate::freshness::{Need, Supply, Verdict};
 use crate::io::sys::clock::{now_micros, thread_cpu_micros};
 
 /// The maximum number of watches per node.
@@ -134,10 +135,10 @@ impl Watch {
             );
             return Err(Error::new(ErrorKind::Busy, message));
         }
-        let age = match reader.freshness {
-            Freshness::Local => None,
-            Freshness::AtMost(Duration::ZERO) => Some(CONFIRM),
-            Freshness::AtMost(age) => Some(age.max(CONFIRM_MIN)),
+        let age = match reader.need {
+            Need::Any | Need::Seen(_) => None,
+            Need::Latest => Some(CONFIRM),
+            Need::Within(age) => Some(Duration::from_micros(age).max(CONFIRM_MIN)),
         };
         let (sql, alarm) = (sql.to_owned(), Arc::<Alarm>::default());
         reader.shared.wake_on_stop(&alarm.waker);
@@ -319,13 +320,14 @@ impl Watch {
         shared.check_running()?;
         self.is_due |= self.alarm.take();
         let now = now_micros();
-        let confirmed_at = shared.confirmed_at(now);
+        let confirmed_at = shared.standing().complete_as_of(now);
         let mut wake_at = u64::MAX;
         // A local watch would otherwise stay silent for ever on a node that gets no more data.
-        let age = (self.age).or(shared.is_left_behind().then_some(micros(CONFIRM)));
+        let is_left_behind = shared.standing().supply == Supply::LeftBehind;
+        let age = (self.age).or(is_left_behind.then_some(micros(CONFIRM)));
         if age.is_none() {
-            if shared.awaits_replay() {
-                return Ok(Next::Wait(now + micros(super::replay::CHECK_INTERVAL)));
+            if shared.admit(Need::Any) != Verdict::Now {
+                return Ok(Next::Wait(u64::MAX));
             }
             (self.check, self.is_confirmed) = (None, true);
         }
@@ -363,12 +365,16 @@ impl Watch {
     /// Requests confirmation that the local data is current. The event loop batches these across all watches.
     fn ask(&self, now: u64, age: u64) -> FreshnessCheck {
         let shared = &self.reader.shared;
-        let confirmed_at = shared.confirmed_at(now);
-        let check = match (self.is_confirmed, self.reader.freshness) {
+        let confirmed_at = shared.standing().complete_as_of(now);
+        let check = match (self.is_confirmed, self.reader.need) {
             // The first confirmation follows the same rules as a query.
-            (false, Freshness::AtMost(age)) => FreshnessCheck {
+            (false, need @ (Need::Latest | Need::Within(_))) => FreshnessCheck {
                 asked_at: now,
-                since: now.saturating_sub(micros(age)),
+                since: if let Need::Within(age) = need {
+                    now.saturating_sub(age)
+                } else {
+                    now
+                },
                 until: now.saturating_add(micros(self.reader.timeout)),
                 limit: self.reader.timeout,
             },

@@ -243,6 +243,7 @@ pub(crate) struct World {
     reading: Rng,
     /// Number of completed in-process reads.
     pub(crate) program_reads_done: u64,
+    read_memory: reads::ReadMemory,
     events: Events,
     /// The plan's members, optionally followed by a guest; see `operator_errors`.
     pub(crate) nodes: Vec<Slot>,
@@ -324,6 +325,7 @@ impl World {
             now: 0,
             reading: rng.aside(1),
             program_reads_done: 0,
+            read_memory: reads::ReadMemory::default(),
             rng,
             events: Events::default(),
             nodes,

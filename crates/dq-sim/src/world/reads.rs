@@ -1,9 +1,10 @@
 //! In-process reads by an embedding application, and the read index requests that they cause.
 //!
-//! Like `dq_server::Reader`, they read from the versions that the node has published. They read the lists that clients
-//! append to, and are checked as part of the clients' history. Each list is watched after it is read, and the next read
+//! Like `dq_server::Reader`, they follow the node's rules for reads, and read from the versions that it has published. They read
+//! the lists that clients append to, and are checked as part of the clients' history, as far as their need promises. Each list is watched after it is read, and the next read
 //! must find the same tokens unless the watch has fired.
 
+use dq_server::internals::freshness::{Asker, Need, Standing, Verdict, Wait};
 use dq_server::internals::invalidation::{Alarm, Bell, PAGES_MAX, Watched, Watches};
 use dq_server::internals::node::read_confirmation::{NoReadIndex, PROGRAM_READS, ReadId};
 use dq_vfs::{ColumnRef, Db, PageNo, Step};
@@ -22,13 +23,35 @@ pub(crate) struct Readers {
     watches: Watches,
     /// The tokens of the lists that were read, with their watches.
     seen: BTreeMap<i64, (Vec<i64>, Arc<Alarm>)>,
-    /// Reads waiting for confirmation: the list and the start timestamp.
-    waiting: BTreeMap<ReadId, (i64, u64)>,
+    /// Reads that the node holds back, with what they wait for and since when, on its clock.
+    waiting: BTreeMap<ReadId, (Read, Wait, u64)>,
+    /// When the last read that was confirmed had begun.
+    confirmed_at: Option<u64>,
+    /// The node's clock and the history's at the beginning of each read.
+    moments: Vec<(u64, u64)>,
     next: u64,
     /// The slots of the in-flight read index requests, by ID.
     questions: BTreeMap<u64, usize>,
     /// Read index requests from other nodes, by connection.
     asked: BTreeMap<u64, ReadIndexRequest>,
+}
+
+/// What a read has to find.
+#[derive(Debug)]
+struct Read {
+    list: i64,
+    need: Need,
+    /// Every write that was acknowledged before this moment of the history.
+    since: u64,
+    /// These tokens at the beginning of the list.
+    seen: Vec<i64>,
+}
+
+/// What the readers of all nodes remember. It outlasts their processes.
+#[derive(Debug, Default)]
+pub(crate) struct ReadMemory {
+    /// The last tokens of each list that any node has shown, and the log index that it had applied.
+    by_list: BTreeMap<i64, (u64, Vec<i64>)>,
 }
 
 /// The origin of a read index request.
@@ -105,17 +128,49 @@ impl World {
             let histories = &mut self.shared.borrow_mut().histories;
             histories.entry(workload::MAIN).or_default().tick()
         };
-        if slot.clock.millis(self.now) < process.machine.reads_confirmed_until() {
-            let read = read_list(process, list, &self.vfs);
-            return self.note_read(node, list, began, read);
+        let (now, readers) = (slot.clock.micros(self.now), &mut process.readers);
+        readers.moments.push((now, began));
+        let (need, since, seen) = match began % 8 {
+            0 => (Need::Any, 0, Vec::new()),
+            1 => {
+                let last = self.read_memory.by_list.get(&list).cloned();
+                let (index, tokens) = last.unwrap_or_default();
+                (Need::Seen(index), 0, tokens)
+            }
+            2 => {
+                let age = 4 * self.plan.think.max(MS);
+                let old = readers.moments.iter().rfind(|(at, _)| at + age <= now);
+                (Need::Within(age), old.map_or(0, |it| it.1), Vec::new())
+            }
+            _ => (Need::Latest, began, Vec::new()),
+        };
+        let read = Read {
+            list,
+            need,
+            since,
+            seen,
+        };
+        let standing = Standing {
+            confirmed_at: readers.confirmed_at,
+            ..process.machine.standing()
+        };
+        match standing.admit(need, Asker::Program, || now) {
+            Verdict::Now => {
+                let found = read_list(process, list, &self.vfs);
+                self.note_read(node, &read, standing.applied, found);
+            }
+            Verdict::After(wait) => {
+                let id = PROGRAM_READS + readers.next;
+                readers.next += 1;
+                readers.waiting.insert(id, (read, wait, now));
+                self.post(node, Mail::Input(Input::Read(id, wait)));
+            }
+            // The leader would serve it like any client's.
+            Verdict::Elsewhere => {}
         }
-        let id = PROGRAM_READS + process.readers.next;
-        process.readers.next += 1;
-        process.readers.waiting.insert(id, (list, began));
-        self.post(node, Mail::Input(Input::Read(id)));
     }
 
-    /// Resumes a read that was waiting for confirmation.
+    /// Resumes a read that the node has held back.
     pub(super) fn read_ready(
         &mut self,
         node: usize,
@@ -123,23 +178,60 @@ impl World {
         id: ReadId,
         response: Result<(), NoReadIndex>,
     ) {
-        let waiting = process.readers.waiting.remove(&id);
-        if let (Some((list, began)), Ok(())) = (waiting, response) {
-            let read = read_list(process, list, &self.vfs);
-            self.note_read(node, list, began, read);
+        let Some((read, wait, at)) = process.readers.waiting.remove(&id) else {
+            return;
+        };
+        if wait != Wait::Confirmation {
+            process.mail.push_back(Mail::Input(Input::ReadEnded(id)));
+        } else if response.is_ok() {
+            process.readers.confirmed_at = process.readers.confirmed_at.max(Some(at));
+        }
+        let verdict = (process.machine.standing()).admit(read.need, Asker::Program, || at);
+        if response.is_ok() && verdict != Verdict::Elsewhere {
+            let found = read_list(process, read.list, &self.vfs);
+            // The node may have applied more than it has published so far.
+            self.note_read(node, &read, None, found);
         }
     }
 
-    fn note_read(&mut self, node: usize, list: i64, began: u64, read: Result<Vec<i64>, String>) {
-        self.trace(|| format!("n{} reads list {list} since {began}: {read:?}", node + 1));
+    /// Checks what a read has found, on a node that has published the index `applied`.
+    fn note_read(
+        &mut self,
+        node: usize,
+        read: &Read,
+        applied: Option<u64>,
+        found: Result<Vec<i64>, String>,
+    ) {
+        self.trace(|| format!("n{} reads {read:?}: {found:?}", node + 1));
         // A cluster bootstrapped by mistake has different data, so ignore it as clients do.
         if self.nodes[node].cluster != 0 {
             return;
         }
+        let Read {
+            list,
+            need,
+            since,
+            seen,
+        } = read;
+        let found = found.and_then(|tokens| {
+            let why = || format!("a read with {need:?} went back from {seen:?} to {tokens:?}");
+            if tokens.starts_with(seen) {
+                Ok(tokens)
+            } else {
+                Err(why())
+            }
+        });
         let histories = &mut self.shared.borrow_mut().histories;
         let history = histories.entry(workload::MAIN).or_default();
-        match read {
-            Ok(tokens) => history.list_read(list, began, tokens),
+        match found {
+            Ok(tokens) => {
+                if let Some(index) = applied {
+                    self.read_memory
+                        .by_list
+                        .insert(*list, (index, tokens.clone()));
+                }
+                history.list_read(*list, *since, tokens);
+            }
             Err(why) => history.report_violation(format!("node {}: list {list}: {why}", node + 1)),
         }
         self.program_reads_done += 1;

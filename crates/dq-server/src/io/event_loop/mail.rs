@@ -144,6 +144,7 @@ impl EventLoop {
                     .parts
                     .reads
                     .open(name.clone(), || node.committed(&name));
+                self.parts.reads.observe(&self.parts.node);
                 // The caller is waiting for this reply.
                 let _ = reply.send(database);
             }
@@ -159,13 +160,9 @@ impl EventLoop {
                 let old = self.parts.reads.opened(pin);
                 self.hold(old);
             }
-            ReaderMail::Read(id, reply) => {
+            ReaderMail::Read(id, wait, reply) => {
                 self.parts.reads.wait(id, reply);
-                self.feed(Input::Read(id));
-            }
-            ReaderMail::LocalRead(id, seen, reply) => {
-                self.parts.reads.wait(id, reply);
-                self.feed(Input::LocalRead(id, seen));
+                self.feed(Input::Read(id, wait));
             }
             ReaderMail::ReadEnded(id) => {
                 self.parts.reads.ended(id);

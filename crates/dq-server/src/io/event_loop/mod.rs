@@ -35,6 +35,7 @@ use super::pool::{BLOCKED_MICROS, Moved, WorkGuard, Workers};
 use super::sys::clock::{now_micros, now_ms};
 use super::sys::heap::Heap;
 use crate::exec::Job;
+use crate::freshness::Wait;
 use crate::internals::FATAL_TARGET;
 use crate::metrics::ShellMetrics;
 use crate::node::for_backups::LastState;
@@ -416,7 +417,7 @@ impl EventLoop {
             self.hold(old);
         }
         if let Some(id) = self.parts.reads.next_confirmation() {
-            self.feed(Input::Read(id));
+            self.feed(Input::Read(id, Wait::Confirmation));
         }
         self.step_at(self.micros, Input::TurnEnd);
         self.execute_outputs();
@@ -477,7 +478,7 @@ impl EventLoop {
 
     /// Shortens the readers' lease if the node's has shrunk, and publishes its term. This must happen before any output
     /// that could let another node change the databases.
-    fn lower_confirmation(&self) {
+    fn lower_confirmation(&mut self) {
         if self.parts.reads.are_possible() {
             let until = self.parts.node.reads_confirmed_until();
             self.parts.reads.confirm_no_later_than(until);

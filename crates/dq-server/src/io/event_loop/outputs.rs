@@ -130,14 +130,6 @@ impl EventLoop {
                 }
             }
         }
-        if self.job.is_none() && self.parts.reads.are_possible() {
-            let until = self.parts.node.reads_confirmed_until();
-            self.parts.reads.confirm_until(until);
-            let is_left_behind = self.parts.node.is_left_behind();
-            self.parts.reads.set_left_behind(is_left_behind);
-            let index = self.parts.node.local_read_index();
-            self.parts.reads.set_local_read_index(index);
-        }
         if self.job.is_none() {
             self.parts.reads.observe(&self.parts.node);
         }

@@ -16,10 +16,10 @@ use bytes::Bytes;
 use dq_vfs::Db;
 use dq_wire::batch::{self, NO_LEADER, Options};
 
-use super::local_reads::NOT_REPLICATING;
 use super::{Executor, State};
 use crate::error::{EXEC_FAILED, INTERRUPTED, LEADERSHIP_LOST, NOT_LEADER};
 use crate::exec::{Batch, Cursor, Handle, Outcome, Source, Work};
+use crate::freshness::{Need, Verdict, Wait};
 use crate::node::sessions::connection::{Conn, ConnId};
 use crate::node::{Replica, RunTime, ruled_out};
 use crate::transaction::{Transaction, refusal_rolls_back};
@@ -42,10 +42,10 @@ pub struct BatchState {
     pub(crate) response_size: usize,
     /// When the request arrived, in milliseconds. Cleared when its first job starts.
     arrived: Option<u64>,
-    /// It has waited for a read index.
+    /// It is confirmed to see every write that was acknowledged before it arrived, by the time that it starts.
     is_confirmed: bool,
-    /// It accepts local data, but has arrived before the node had replayed its log.
-    pub(super) awaits_replay: bool,
+    /// What it has to wait for before it may read this node's data.
+    pub(super) verdict: Verdict,
     /// When its first statement since it last released the write lock finished, in milliseconds.
     locked_at: Option<u64>,
     /// When the current statement started, in microseconds.
@@ -81,17 +81,22 @@ impl Replica {
     /// Handles a batch request.
     pub(crate) fn batch(&mut self, conn: &mut Conn, body: &Bytes, request: &batch::Batch<'_>) {
         let options = request.options;
-        let is_local = conn.is_read_only() && options.max_age_ms > 0 && !options.prepare_only;
-        if is_local && !self.is_replicating() {
-            return self.refuse_with(conn, &NOT_REPLICATING);
+        let need = match options.max_age_ms {
+            0 => Need::Latest,
+            u32::MAX => Need::Any,
+            ms => Need::Within(u64::from(ms) * 1000),
+        };
+        // Other sessions run on the leader, and are confirmed afterwards. To prepare a statement, any schema will do.
+        let is_exempt = !conn.is_read_only() || options.prepare_only && need == Need::Any;
+        let verdict = if is_exempt {
+            Verdict::Now
+        } else {
+            self.admit(need)
+        };
+        if verdict == Verdict::Elsewhere {
+            return self.refuse_with(conn, self.referral());
         }
-        if is_local && self.awaits_snapshot() {
-            return self.refuse_with(conn, &NOT_LEADER);
-        }
-        let age = self.sessions.confirmed_at.map(|at| self.now - at);
-        let is_recent = options.max_age_ms == u32::MAX
-            || age.is_some_and(|age| age < u64::from(options.max_age_ms));
-        let needs_index = conn.is_read_only() && !is_recent;
+        let needs_index = verdict == Verdict::After(Wait::Confirmation);
         if needs_index && self.raft.driver.leader_id() == 0 {
             return self.refuse(conn, NOT_LEADER.code, NO_LEADER);
         }
@@ -105,19 +110,14 @@ impl Replica {
                 cursor,
                 response_size: 0,
                 arrived: Some(self.now),
-                is_confirmed: needs_index,
-                awaits_replay: is_local && !needs_index && self.awaits_replay(),
+                is_confirmed: needs_index
+                    || !is_exempt && self.now * 1000 < self.reads_confirmed_until(),
+                verdict,
                 locked_at: None,
                 statement_began: self.sessions.stats.micros,
                 longest: None,
             }));
         }
-    }
-
-    /// Returns whether a read-only session's request accepts the local data without confirmation.
-    pub(crate) fn accepts_local_data(conn: &Conn) -> bool {
-        conn.batch()
-            .is_some_and(|batch| !batch.is_confirmed && !batch.awaits_replay)
     }
 
     /// Prepares the session for the first job of a batch. Returns false if the request has ended instead.

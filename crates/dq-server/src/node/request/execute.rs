@@ -109,8 +109,7 @@ impl Replica {
             State::AwaitingLeader(Task::Open(opening)) => self.open_database(conn, opening),
             State::AwaitingLeader(Task::Sql(work)) => {
                 request.state = State::Ready(work, Executor::EventLoop);
-                let is_ready = !reads_here || Replica::accepts_local_data(conn);
-                return is_ready || self.begin_read_only_statement(conn);
+                return !reads_here || self.begin_read_only_statement(conn);
             }
             State::AwaitingLeader(Task::Change(header, body)) => {
                 self.change_again(conn, header, &body);

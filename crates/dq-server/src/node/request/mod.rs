@@ -33,7 +33,6 @@ pub(crate) mod execute;
 mod fence;
 pub(crate) mod go_client;
 pub(crate) mod interrupt;
-mod local_reads;
 pub(crate) mod open;
 pub(crate) mod pages;
 pub mod read_confirmation;
@@ -42,6 +41,7 @@ pub(crate) mod repeats;
 pub(crate) mod response;
 pub(crate) mod restore_only;
 pub(crate) mod resume;
+mod standing;
 
 /// The heartbeat timeout reported in the response to CLIENT. It is not enforced.
 const HEARTBEAT_MS: u64 = 15_000;

@@ -29,11 +29,11 @@ use dq_wire::sqlite_header;
 
 use super::access::required_for_pages;
 use super::fence::SessionFence;
-use super::local_reads::NOT_REPLICATING;
 use super::read_confirmation::{READ_TIMEOUT_MS, SESSION_READS};
 use super::resume::is_named_lock;
 use super::{Request, State};
 use crate::error::{BUSY, FULL, INTERRUPTED, NOT_LEADER, READ_ONLY, Refusal, SNAPSHOT_TOO_OLD};
+use crate::freshness::{Need, Verdict};
 use crate::node::databases::change_log::{canonical, version_id};
 use crate::node::sessions::activity::CANCELLED_BY_OPERATOR;
 use crate::node::sessions::connection::Conn;
@@ -384,11 +384,11 @@ impl Replica {
     }
 
     fn begin_pin(&mut self, conn: &mut Conn, cached: Option<VersionId>, seen: Option<u64>) {
-        if seen.is_some() && !self.is_replicating() {
-            return self.refuse_with(conn, &NOT_REPLICATING);
+        let verdict = self.admit(seen.map_or(Need::Latest, Need::Seen));
+        if verdict == Verdict::Elsewhere {
+            return self.refuse_with(conn, self.referral());
         }
-        let until = self.now + READ_TIMEOUT_MS;
-        let is_ready = seen.is_some_and(|seen| self.can_read_locally(seen));
+        let (until, is_ready) = (self.now + READ_TIMEOUT_MS, verdict == Verdict::Now);
         let wait = PageWait::Index {
             cached,
             until,
@@ -396,15 +396,8 @@ impl Replica {
             is_local: seen.is_some(),
         };
         conn.request = Some(Request::new(State::Pages(wait), 0));
-        if is_ready {
-            return;
-        }
-        self.sessions.schedule_check(conn, until);
-        // A confirmation requested for an earlier pin does not cover this one.
-        self.leadership.reads.forget(SESSION_READS + conn.id);
-        match seen {
-            Some(seen) => self.local_read_arrived(SESSION_READS + conn.id, seen),
-            None => self.read_arrived(SESSION_READS + conn.id),
+        if let Verdict::After(wait) = verdict {
+            self.hold_session_read(conn, wait, until);
         }
     }
 

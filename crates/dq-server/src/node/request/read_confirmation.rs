@@ -35,6 +35,7 @@ use dq_wire::response::Response;
 use super::pages::{LEADER_UNSUPPORTED, PageWait};
 use super::{Executor, RaftRequest, Request, State};
 use crate::error::NOT_LEADER;
+use crate::freshness::{Need, Verdict, Wait};
 use crate::node::sessions::connection::{Conn, ConnId};
 use crate::node::{Output, Replica};
 
@@ -78,6 +79,8 @@ pub(crate) struct PendingReads {
     asked: BTreeMap<usize, Asked>,
     /// Waiting for this index to be applied here.
     applying: BTreeSet<(u64, ReadId)>,
+    /// Waiting for the log to be replayed.
+    replaying: BTreeSet<ReadId>,
     /// How long the last request took.
     round_trip_ms: u64,
     /// The earliest time for the next request, or 0.
@@ -100,11 +103,6 @@ impl PendingReads {
         (0..READ_INDEX_SLOTS).find(|slot| !self.asked.contains_key(slot))
     }
 
-    /// Makes a read ready once this index is applied.
-    pub(super) fn await_index(&mut self, id: ReadId, index: u64) {
-        self.applying.insert((index, id));
-    }
-
     /// Removes a read that has ended.
     pub(crate) fn forget(&mut self, id: ReadId) {
         self.confirming.remove(&id);
@@ -113,6 +111,7 @@ impl PendingReads {
             asked.reads.remove(&id);
         }
         self.applying.retain(|(_, other)| *other != id);
+        self.replaying.remove(&id);
     }
 
     /// Drops other nodes' reads when leadership ends. They will ask the next leader.
@@ -211,8 +210,29 @@ impl Replica {
         }
     }
 
-    /// Registers a new read.
-    pub(crate) fn read_arrived(&mut self, id: ReadId) {
+    /// Holds a read back until its wait has ended, or it is confirmed.
+    pub(crate) fn hold_read(&mut self, id: ReadId, wait: Wait) {
+        self.read_arrived(id);
+        match wait {
+            Wait::Confirmation => return,
+            // The reader's standing may be out of date.
+            Wait::Index(_) if self.standing().applied.is_none() => return,
+            Wait::Index(index) => self.leadership.reads.applying.insert((index, id)),
+            Wait::Replay => self.leadership.reads.replaying.insert(id),
+        };
+        self.raft.mark_reads_due();
+    }
+
+    /// Like [`Replica::hold_read`], for a session's read that is given up at `until`.
+    pub(super) fn hold_session_read(&mut self, conn: &mut Conn, wait: Wait, until: u64) {
+        self.sessions.schedule_check(conn, until);
+        // A confirmation requested for an earlier read does not cover this one.
+        self.leadership.reads.forget(SESSION_READS + conn.id);
+        self.hold_read(SESSION_READS + conn.id, wait);
+    }
+
+    /// Registers a read that needs a confirmation.
+    fn read_arrived(&mut self, id: ReadId) {
         self.leadership.reads.unasked.insert(id);
         self.start_confirming_reads();
         // Checking all waiting reads at each arrival would take quadratic time.
@@ -335,6 +355,15 @@ impl Replica {
             self.leadership.reads.applying.pop_first();
             self.read_is_ready(id);
         }
+        if !self.leadership.reads.replaying.is_empty() && !self.awaits_replay() {
+            // A client is sent away at the end of its wait, if it cannot be served.
+            let serves_clients = self.admit(Need::Any) == Verdict::Now;
+            for id in std::mem::take(&mut self.leadership.reads.replaying) {
+                if id >= PROGRAM_READS || serves_clients {
+                    self.read_is_ready(id);
+                }
+            }
+        }
     }
 
     /// Returns the first read, starting at id `from`, whose leadership confirmation has succeeded or failed.
@@ -361,12 +390,12 @@ impl Replica {
         self.with(id, |node, conn| node.finish(conn, &index));
     }
 
-    /// Returns the time in milliseconds until which the lease confirms new reads without any request. See
+    /// Returns the time in microseconds until which the lease confirms new reads without any request. See
     /// [`Driver::confirmed_until`](dq_raft::Driver::confirmed_until).
-    pub fn reads_confirmed_until(&self) -> u64 {
+    pub(crate) fn reads_confirmed_until(&self) -> u64 {
         let behind = self.databases.applied < self.raft.driver.commit_index();
         if self.is_serving() && !behind {
-            self.raft.driver.confirmed_until()
+            self.raft.driver.confirmed_until().saturating_mul(1000)
         } else {
             0
         }
@@ -392,8 +421,12 @@ impl Replica {
 
     /// Starts a statement in a read-only session. Returns whether it can run immediately.
     pub(crate) fn begin_read_only_statement(&mut self, conn: &mut Conn) -> bool {
-        let awaits_replay = conn.batch().is_some_and(|batch| batch.awaits_replay);
-        let until = self.replay_deadline().filter(|_| awaits_replay);
+        let verdict =
+            (conn.batch()).map_or_else(|| self.admit(Need::Latest), |batch| batch.verdict);
+        let Verdict::After(wait) = verdict else {
+            return true;
+        };
+        let until = self.replay_deadline().filter(|_| wait == Wait::Replay);
         let until = until.unwrap_or(self.now + READ_TIMEOUT_MS);
         let handle = conn.session.as_ref().and_then(|s| s.handle.as_ref());
         let in_transaction = handle.is_some_and(|handle| handle.txn_state() != TxnState::None);
@@ -404,10 +437,7 @@ impl Replica {
             let wait = |work| State::AwaitingIndex { work, until };
             request.state.advance(wait);
         }
-        self.sessions.schedule_check(conn, until);
-        // A confirmation requested for an earlier statement does not cover this one.
-        self.leadership.reads.forget(SESSION_READS + conn.id);
-        self.read_arrived(SESSION_READS + conn.id);
+        self.hold_session_read(conn, wait, until);
         false
     }
 
@@ -415,10 +445,8 @@ impl Replica {
     /// runs instead, if it no longer has to wait for the replay.
     pub(crate) fn read_is_refused(&mut self, conn: &mut Conn) {
         self.leadership.reads.forget(SESSION_READS + conn.id);
-        if conn.batch().is_some_and(|batch| batch.awaits_replay)
-            && !self.awaits_replay()
-            && !self.awaits_snapshot()
-            && self.is_replicating()
+        if (conn.batch()).is_some_and(|batch| batch.verdict == Verdict::After(Wait::Replay))
+            && self.admit(Need::Any) == Verdict::Now
             && let Some(request) = &mut conn.request
             && matches!(request.state, State::AwaitingIndex { .. })
         {

@@ -1,8 +1,4 @@
-//! Local reads, which need no leader.
-//!
-//! A page client names the highest log index that it has seen, and is served at once if that is applied here.
-//! Otherwise it waits for that index or for an ordinary [confirmation](super::read_confirmation), whichever comes
-//! first. The index alone might never be reached, since it may be unknown or belong to the log before a restore.
+//! Sums the node's state up as its [`Standing`], from which the [rules for reads](crate::freshness) decide.
 //!
 //! A restarted node is back at its snapshot until a leader tells it what is committed. Page clients always wait for that
 //! replay. Other local reads are promised to work without a leader, so they wait only if one appears in time.
@@ -11,23 +7,59 @@
 
 use dq_wire::Role;
 
-use super::read_confirmation::ReadId;
 use crate::error::{NOT_LEADER, Refusal};
+use crate::freshness::{Asker, Need, Standing, Supply, Verdict};
 use crate::node::Replica;
 
 /// How long a restarted node waits for its replay to begin before it serves local reads from its snapshot.
 const REPLAY_WAIT_MS: u64 = 5_000;
 
 /// Sends the client of a local read to another node.
-pub(super) const NOT_REPLICATING: Refusal = Refusal {
+const NOT_REPLICATING: Refusal = Refusal {
     code: NOT_LEADER.code,
     message: "this node does not replicate data",
 };
 
 impl Replica {
+    /// Returns what this node can promise about the versions that it has applied.
+    pub fn standing(&self) -> Standing {
+        let supply = if self.is_replicating() {
+            Supply::Replicating
+        } else if self.raft.driver.last_index() > 0 || self.is_rebuilding() {
+            Supply::LeftBehind
+        } else {
+            Supply::Empty
+        };
+        Standing {
+            confirmed_until: self.reads_confirmed_until(),
+            confirmed_at: self.sessions.confirmed_at.map(|at| at * 1000),
+            applied: (supply == Supply::Replicating)
+                .then(|| self.complete_index())
+                .flatten(),
+            supply,
+            awaits_replay: self.awaits_replay(),
+            awaits_snapshot: self.awaits_snapshot(),
+        }
+    }
+
+    /// Decides about a client's read that has arrived by now.
+    pub(super) fn admit(&self, need: Need) -> Verdict {
+        self.standing()
+            .admit(need, Asker::Client, || self.now * 1000)
+    }
+
+    /// Returns how to send a client to another node.
+    pub(super) fn referral(&self) -> &'static Refusal {
+        if self.is_replicating() {
+            &NOT_LEADER
+        } else {
+            &NOT_REPLICATING
+        }
+    }
+
     /// Returns false if the cluster is known to go on without this node, because it is a spare or cannot store the log.
     /// A node that is merely cut off cannot know, and its clients may have nowhere else to go.
-    pub(super) fn is_replicating(&self) -> bool {
+    fn is_replicating(&self) -> bool {
         let (driver, waiting) = (&self.raft.driver, &self.raft.members.waiting);
         let own = driver.configuration().server(self.settings.id);
         let is_spare = own.is_none_or(|own| own.role == Role::Spare) || waiting.is_dropped();
@@ -48,22 +80,17 @@ impl Replica {
         self.raft.was_rebuilding && (self.raft.driver.has_lost_log() || !self.has_replayed())
     }
 
-    /// Returns whether this node has a copy of the data that is no longer kept current.
-    pub(crate) fn is_left_behind(&self) -> bool {
-        (self.raft.driver.last_index() > 0 || self.is_rebuilding()) && !self.is_replicating()
-    }
-
-    /// Returns the applied index, if this node may serve local reads.
+    /// Returns the applied index, if this node is a member with a complete log that it has replayed.
     ///
     /// A spare receives no data. A restarted node is back at its snapshot until a leader tells it what is committed, and
     /// would hide writes that its clients have seen.
-    pub(crate) fn local_read_index(&self) -> Option<u64> {
+    fn complete_index(&self) -> Option<u64> {
         let (driver, applied) = (&self.raft.driver, self.databases.applied);
         let mut members = driver.committed_configuration().0.servers.iter();
         let gets_data = members.any(|it| it.id == self.settings.id && it.role != Role::Spare);
         let is_complete =
             driver.term_at(applied).is_some() && self.has_replayed() && !driver.has_lost_log();
-        (gets_data && is_complete && self.is_replicating()).then_some(applied)
+        (gets_data && is_complete).then_some(applied)
     }
 
     fn has_replayed(&self) -> bool {
@@ -89,7 +116,7 @@ impl Replica {
 
     /// Returns whether the node could serve older data than before its restart until a snapshot has arrived, while a leader
     /// has the current data.
-    pub(super) fn awaits_snapshot(&self) -> bool {
+    fn awaits_snapshot(&self) -> bool {
         self.raft.was_sent_snapshot
             && !self.has_replayed()
             && self.raft.members.waiting.hears_leader()
@@ -103,19 +130,5 @@ impl Replica {
             self.raft.members.waiting.since()?
         };
         Some(since + REPLAY_WAIT_MS)
-    }
-
-    /// Returns whether a local read by a client that has seen this index can be served now.
-    pub(super) fn can_read_locally(&self, seen: u64) -> bool {
-        self.local_read_index() >= Some(seen)
-    }
-
-    /// Registers a local read. It may be reported as ready twice, until it is forgotten.
-    pub(crate) fn local_read_arrived(&mut self, id: ReadId, seen: u64) {
-        if self.local_read_index().is_some() {
-            self.leadership.reads.await_index(id, seen);
-        }
-        self.read_arrived(id);
-        self.raft.mark_reads_due();
     }
 }

@@ -1,0 +1,157 @@
+//! The rules for reads: whether a node's data is fresh enough, and if not, what a read waits for.
+//!
+//! A read has a [`Need`], the node has a [`Standing`], and [`Standing::admit`] gives the [`Verdict`]. This file does no I/O. The
+//! node calls it for its clients, and the readers in its process call it on the standing that the event loop has published.
+//!
+//! ```text
+//!   Latest, Within ─┬─ a lease or a recent confirmation ─▶ now
+//!                   └─ otherwise ────────────────────────▶ after a confirmation
+//!   Seen, Any ──────┬─ the node is not kept current ─────▶ elsewhere
+//!                   ├─ it has yet to replay its log ─────▶ after the replay
+//!                   ├─ it lacks the index ───────────────▶ after that index
+//!                   └─ otherwise ────────────────────────▶ now
+//! ```
+//!
+//! Invariants:
+//! - A read pins its version after the verdict or the wait, so the version can only be newer than the standing said.
+//! - A confirmation ends every wait, since it proves more than an index or the replay does. An index alone might never be reached:
+//!   it may belong to the log before a restore.
+//!
+//! Two kinds of read run first and are confirmed afterwards, so they are not here: a statement of an ordinary session on the
+//! leader, and a page client's lock. Their responses wait as the [rules of a transaction](crate::transaction) say. Whether a
+//! leader still leads is for [`Driver::read_state`](dq_raft::Driver::read_state) to decide.
+//!
+//! Times are in microseconds, on the node's clock.
+
+/// How fresh a read has to be.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Need {
+    /// It sees every write that was acknowledged before it began.
+    Latest,
+    /// It sees every write that was acknowledged at least this long before it began.
+    Within(u64),
+    /// It sees this log index, which its client has seen before, possibly on another node.
+    Seen(u64),
+    /// It sees whatever this node has.
+    Any,
+}
+
+/// Who reads.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Asker {
+    /// A client on a connection, which easily turns to another node.
+    Client,
+    /// The program that runs the node. It has no other node while this one is cut off, so it is sent away only as a last resort.
+    Program,
+}
+
+/// What a read has to do.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Verdict {
+    /// It may pin the newest version.
+    Now,
+    /// It may do so after this.
+    After(Wait),
+    /// This node cannot serve it.
+    Elsewhere,
+}
+
+/// What a read waits for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Wait {
+    /// A leader confirms that every write acknowledged before the wait is applied here.
+    Confirmation,
+    /// This log index is applied here.
+    Index(u64),
+    /// The node has all that it had before its restart.
+    Replay,
+}
+
+/// Whether a node receives the cluster's writes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Supply {
+    /// It does, as far as it knows. A node that is merely cut off cannot know.
+    Replicating,
+    /// It has data, but the cluster goes on without it: it has become a spare, cannot store the log, or is being rebuilt.
+    LeftBehind,
+    /// It has never received any.
+    Empty,
+}
+
+/// What a node can promise at one moment.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Standing {
+    /// A read that begins before this time finds every acknowledged write here. It is 0 unless the node has a lease, or needs none.
+    pub confirmed_until: u64,
+    /// Every write acknowledged before this time is applied here.
+    pub confirmed_at: Option<u64>,
+    /// The log index that is applied, if the node is a member with a complete log that it has replayed.
+    pub applied: Option<u64>,
+    /// Whether it is kept current.
+    pub supply: Supply,
+    /// Its data may be older than before its restart, and reads still wait for that to change.
+    pub awaits_replay: bool,
+    /// That will take a snapshot from the leader, and so possibly minutes.
+    pub awaits_snapshot: bool,
+}
+
+impl Standing {
+    /// The standing of a node of which nothing is known yet.
+    pub const UNKNOWN: Standing = Standing {
+        confirmed_until: 0,
+        confirmed_at: None,
+        applied: None,
+        supply: Supply::Empty,
+        awaits_replay: true,
+        awaits_snapshot: false,
+    };
+
+    /// Decides about a read that has begun by `now`. The clock is read only if it matters.
+    pub fn admit(&self, need: Need, asker: Asker, now: impl FnOnce() -> u64) -> Verdict {
+        if self.sends_away(need, asker) {
+            return Verdict::Elsewhere;
+        }
+        let wait = match need {
+            Need::Latest => (!self.has_lease(now())).then_some(Wait::Confirmation),
+            Need::Within(age) => {
+                let now = now();
+                let is_recent = |at: u64| now.saturating_sub(at) < age;
+                (!self.complete_as_of(now).is_some_and(is_recent)).then_some(Wait::Confirmation)
+            }
+            Need::Seen(seen) => match self.applied {
+                Some(applied) => (applied < seen).then_some(Wait::Index(seen)),
+                None => Some(Wait::Confirmation),
+            },
+            Need::Any => self.awaits_replay.then_some(Wait::Replay),
+        };
+        wait.map_or(Verdict::Now, Verdict::After)
+    }
+
+    fn sends_away(&self, need: Need, asker: Asker) -> bool {
+        let (is_current, is_left_behind) = (
+            self.supply == Supply::Replicating,
+            self.supply == Supply::LeftBehind,
+        );
+        match (asker, need) {
+            (_, Need::Latest) | (Asker::Program, Need::Within(_)) => false,
+            (Asker::Client, Need::Seen(_)) => !is_current,
+            (Asker::Client, Need::Within(_) | Need::Any) => !is_current || self.awaits_snapshot,
+            (Asker::Program, Need::Seen(_)) => is_left_behind,
+            // If the leader served it during a rebuild, it would go back in time when this node takes over.
+            (Asker::Program, Need::Any) => is_left_behind && !self.awaits_replay,
+        }
+    }
+
+    /// Returns whether a read that begins now needs no confirmation.
+    pub fn has_lease(&self, now: u64) -> bool {
+        now < self.confirmed_until
+    }
+
+    /// Returns the latest time such that every write acknowledged before it is known to be applied here.
+    pub fn complete_as_of(&self, now: u64) -> Option<u64> {
+        self.has_lease(now).then_some(now).or(self.confirmed_at)
+    }
+}
+
+#[cfg(test)]
+mod tests;

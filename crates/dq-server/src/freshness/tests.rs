@@ -1,0 +1,93 @@
+use super::*;
+
+const NOW: u64 = 1000;
+
+const CURRENT: Standing = Standing {
+    applied: Some(7),
+    supply: Supply::Replicating,
+    awaits_replay: false,
+    ..Standing::UNKNOWN
+};
+
+/// Returns a letter for each need: `Latest`, `Within(100)`, `Seen(7)`, `Seen(8)` and `Any`.
+fn verdicts(standing: Standing, asker: Asker) -> String {
+    let needs = [
+        Need::Latest,
+        Need::Within(100),
+        Need::Seen(7),
+        Need::Seen(8),
+        Need::Any,
+    ];
+    let letter = |need| match standing.admit(need, asker, || NOW) {
+        Verdict::Now => '.',
+        Verdict::After(Wait::Confirmation) => 'c',
+        Verdict::After(Wait::Index(index)) => {
+            assert_eq!(need, Need::Seen(index));
+            'i'
+        }
+        Verdict::After(Wait::Replay) => 'r',
+        Verdict::Elsewhere => 'E',
+    };
+    needs.map(letter).into_iter().collect()
+}
+
+#[track_caller]
+fn check(standing: Standing, of_client: &str, of_program: &str) {
+    let found = [Asker::Client, Asker::Program].map(|asker| verdicts(standing, asker));
+    assert_eq!(found, [of_client, of_program]);
+}
+
+#[test]
+fn lease_serves_every_age_until_its_end() {
+    let until = |confirmed_until| Standing {
+        confirmed_until,
+        ..CURRENT
+    };
+    check(until(NOW + 1), "...i.", "...i.");
+    check(until(NOW), "cc.i.", "cc.i.");
+}
+
+#[test]
+fn confirmation_serves_only_reads_that_accept_its_age() {
+    let at = |time| Standing {
+        confirmed_at: Some(time),
+        ..CURRENT
+    };
+    check(at(NOW), "c..i.", "c..i.");
+    check(at(NOW - 99), "c..i.", "c..i.");
+    check(at(NOW - 100), "cc.i.", "cc.i.");
+}
+
+#[test]
+fn restarted_node_holds_local_reads_back() {
+    let replaying = Standing {
+        applied: None,
+        awaits_replay: true,
+        ..CURRENT
+    };
+    check(replaying, "ccccr", "ccccr");
+    check(
+        Standing {
+            awaits_snapshot: true,
+            ..replaying
+        },
+        "cEccE",
+        "ccccr",
+    );
+}
+
+#[test]
+fn node_that_is_not_kept_current_sends_local_reads_away() {
+    let with = |supply| Standing {
+        applied: None,
+        supply,
+        ..CURRENT
+    };
+    check(with(Supply::LeftBehind), "cEEEE", "ccEEE");
+    check(with(Supply::Empty), "cEEEE", "cccc.");
+    let rebuilding = Standing {
+        awaits_replay: true,
+        ..with(Supply::LeftBehind)
+    };
+    check(rebuilding, "cEEEE", "ccEEr");
+}

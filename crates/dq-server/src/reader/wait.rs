@@ -1,0 +1,135 @@
+//! Holds a read in this process back until the [rules for reads](crate::freshness) let it run.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use crossbeam_channel::RecvTimeoutError;
+use dq_client::{Error, ErrorKind, Result};
+
+use super::TIMEOUT;
+use super::mail::ReaderMail;
+use super::registry::{ConfirmationReceiver, ConfirmationSender};
+use super::shared::Shared;
+use crate::freshness::{Asker, Need, Verdict, Wait};
+use crate::io::sys::clock::now_micros;
+use crate::node::request::read_confirmation::{NoReadIndex, ReadId};
+
+impl Shared {
+    /// Decides about a read that begins now.
+    pub(super) fn admit(&self, need: Need) -> Verdict {
+        self.standing().admit(need, Asker::Program, now_micros)
+    }
+
+    /// Returns whether a read has to go to the leader, because this node is not kept current.
+    pub(super) fn sends_away(&self, need: Need) -> bool {
+        self.admit(need) == Verdict::Elsewhere
+    }
+
+    /// Blocks for as long as a read has to wait. It may then still be [sent away](Shared::sends_away).
+    pub(crate) fn wait(&self, need: Need, timeout: Duration) -> Result<()> {
+        let Some(request) = self.request(need, timeout)? else {
+            return Ok(());
+        };
+        let response = request.response.wait(request.timeout);
+        request.settle(response)
+    }
+
+    /// The async version of [`Shared::wait`].
+    #[cfg(feature = "tokio")]
+    pub(crate) async fn wait_async(&self, need: Need, timeout: Duration) -> Result<()> {
+        use dq_client::internals::local::clock;
+
+        let Some(mut request) = self.request(need, timeout)? else {
+            return Ok(());
+        };
+        let response = clock::timeout(request.timeout, request.response.ready()).await;
+        request.settle(response.unwrap_or(Err(RecvTimeoutError::Timeout)))
+    }
+
+    /// Hands a read to the event loop, if it has to wait.
+    fn request(&self, need: Need, timeout: Duration) -> Result<Option<Request<'_>>> {
+        let verdict = self.admit(need);
+        // A forked child has the versions and the standing of the moment of the fork, which are good enough for nothing else.
+        if (need, verdict) != (Need::Any, Verdict::Now) {
+            self.gate.check_process()?;
+        }
+        let Verdict::After(wait) = verdict else {
+            return Ok(None);
+        };
+        let (id, at) = (self.next_read(), now_micros());
+        let (reply, response) = ConfirmationSender::new();
+        self.mailbox.send(ReaderMail::Read(id, wait, reply));
+        Ok(Some(Request {
+            shared: self,
+            id,
+            wait,
+            at,
+            // With a shorter one, a local read could fail for want of a leader.
+            timeout: if wait == Wait::Replay {
+                timeout.max(TIMEOUT)
+            } else {
+                timeout
+            },
+            response,
+            has_ended: false,
+        }))
+    }
+}
+
+/// A read that the event loop holds. Dropping it ends the wait.
+struct Request<'s> {
+    shared: &'s Shared,
+    id: ReadId,
+    wait: Wait,
+    /// When it was requested, in microseconds.
+    at: u64,
+    timeout: Duration,
+    response: ConfirmationReceiver,
+    /// The node has forgotten it already.
+    has_ended: bool,
+}
+
+impl Request<'_> {
+    fn settle(mut self, response: Result<Result<(), NoReadIndex>, RecvTimeoutError>) -> Result<()> {
+        let (is_confirmation, timeout) = (self.wait == Wait::Confirmation, self.timeout);
+        self.has_ended =
+            is_confirmation && matches!(response, Ok(Ok(()) | Err(NoReadIndex::Unsupported)));
+        let message = match response {
+            Ok(Ok(())) => {
+                // The other waits can end without a word from the leader.
+                if is_confirmation {
+                    (self.shared.confirmed_at).fetch_max(self.at, Ordering::Release);
+                }
+                return Ok(());
+            }
+            Ok(Err(NoReadIndex::Unsupported)) => {
+                return Err(Error::new(
+                    ErrorKind::Unsupported,
+                    "the leader runs C dqlite, so only queries can be forwarded to it: SELECT, WITH, VALUES or EXPLAIN",
+                ));
+            }
+            Err(RecvTimeoutError::Disconnected) => return Err(self.shared.stopped()),
+            _ if self.wait == Wait::Replay => format!(
+                "this node has restarted, and has not caught up within {timeout:?}: wait, or read on another node"
+            ),
+            Err(RecvTimeoutError::Timeout) if self.shared.is_spare() => {
+                "this node is a spare, and receives no data unless it is promoted: if the cluster has all its voters and \
+                 standbys, allow more standbys with NodeBuilder::roles on every node"
+                    .to_owned()
+            }
+            Ok(Err(NoReadIndex::Later)) | Err(RecvTimeoutError::Timeout) => format!(
+                "no leader has confirmed within {timeout:?} that the local data is current: check that a majority \
+                 is running and that this node is still a member, or read possibly stale data with Reader::local"
+            ),
+        };
+        Err(Error::new(ErrorKind::NoLeader, message))
+    }
+}
+
+impl Drop for Request<'_> {
+    fn drop(&mut self) {
+        if !self.has_ended {
+            self.shared.mailbox.send(ReaderMail::ReadEnded(self.id));
+        }
+    }
+}
