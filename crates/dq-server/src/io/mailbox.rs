@@ -40,6 +40,8 @@ pub enum Mail {
     SlowRead(SlowStatement),
     /// A dial has finished. Holds the peer's id, the attempt number and the result.
     Dialled(u64, u64, std::io::Result<Link>),
+    /// The dial with this number has finished, which was for a request for the read index.
+    LeaderDialled(u64, std::io::Result<Link>),
     /// A connection's TLS handshake has finished, or `None` if it failed.
     Admitted(Option<Box<Admitted>>),
     /// A TLS handshake has failed because of the certificate that was presented.

@@ -72,6 +72,9 @@ impl EventLoop {
             Mail::Piped(pipe, mailbox) => self.adopt_pipe(pipe, mailbox),
             Mail::PipeReady(id) => self.pipe_event(id),
             Mail::Dialled(id, attempt, stream) => self.dialled(id, attempt, stream),
+            Mail::LeaderDialled(number, link) => {
+                (self.parts.read_index).dialled(now_ms(), number, link, self.parts.poll.registry());
+            }
             Mail::SnapshotReceived(conn, received) => {
                 self.parts.receiver.ended(conn);
                 self.feed(Input::SnapshotReceived(conn, received));

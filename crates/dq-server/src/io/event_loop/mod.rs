@@ -27,7 +27,7 @@ use super::mailbox::{LoopEnd, Mail, Mailbox};
 use super::net::listener::{Listener, PendingConnections};
 use super::net::socket::{self, Socket, Sockets};
 use super::net::tls::Handshakes;
-use super::peer::read_index::ReadIndexClient;
+use super::peer::read_index::{FIRST_TOKEN, ReadIndexClient};
 use super::peer::stream::Peers;
 use super::pool::priority::Thread;
 use super::pool::queue::Client;
@@ -342,6 +342,7 @@ impl EventLoop {
         let others = [
             self.accept_again_at,
             self.parts.peers.deadline(),
+            self.parts.read_index.deadline(),
             self.parts.workers.deadline(now),
         ];
         for other in others.into_iter().flatten() {
@@ -391,6 +392,9 @@ impl EventLoop {
         match event.token() {
             WAKER => {}
             LISTENER => self.accept(),
+            Token(token @ FIRST_TOKEN..) => {
+                (self.parts.read_index).event(token - FIRST_TOKEN, self.parts.poll.registry())
+            }
             Token(token) if self.parts.peers.has(token as ConnId) => {
                 if let Some(peer) = self.parts.peers.event(now_ms(), token as ConnId, event) {
                     self.feed(Input::PeerLost(peer));
@@ -423,6 +427,7 @@ impl EventLoop {
         self.execute_outputs();
         self.flush();
         self.parts.peers.tick(now);
+        self.parts.read_index.tick(now);
         for id in self.parts.peers.flush(now, self.parts.poll.registry()) {
             self.feed(Input::PeerLost(id));
         }

@@ -8,6 +8,7 @@ use super::{EventLoop, LoopError};
 use crate::exec::Job;
 use crate::io::disk::storage::DiskWork;
 use crate::io::indexes;
+use crate::io::peer::read_index::Question;
 use crate::io::sys::clock::{now_ms, thread_cpu_micros};
 use crate::node::raft::codec;
 use crate::node::sessions::connection::ConnId;
@@ -112,9 +113,16 @@ impl EventLoop {
                 }
                 Output::ReadReady(id, response) => self.parts.reads.ready(id, response),
                 Output::AskReadIndex(slot, address, state) => {
+                    let (cluster, registry) =
+                        (self.parts.node.cluster_id(), self.parts.poll.registry());
+                    let question = Question {
+                        address,
+                        cluster,
+                        state,
+                    };
                     self.parts
                         .read_index
-                        .ask(slot, address, self.parts.node.cluster_id(), state);
+                        .ask(now_ms(), slot, question, registry);
                 }
                 Output::EndRead(id) => self.parts.reads.interrupt(id),
                 Output::Transferred(done) => {

@@ -16,7 +16,7 @@ use crate::node::{Input, Polled, ProbeResponse};
 const TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// The maximum response size, which is enough for several thousand members.
-const RESPONSE_BYTES_MAX: u64 = 1 << 20;
+pub(super) const RESPONSE_BYTES_MAX: u64 = 1 << 20;
 
 /// Starts probing the members. All responses are delivered in a single message.
 pub(crate) fn start(connector: Connector, mailbox: Mailbox, members: Vec<(u64, String)>) {
