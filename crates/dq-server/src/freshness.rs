@@ -89,7 +89,7 @@ pub struct Standing {
     pub applied: Option<u64>,
     /// Whether it is kept current.
     pub supply: Supply,
-    /// Its data may be older than before its restart, and reads still wait for that to change.
+    /// Its data may be older than before its restart.
     pub awaits_replay: bool,
     /// That will take a snapshot from the leader, and so possibly minutes.
     pub awaits_snapshot: bool,

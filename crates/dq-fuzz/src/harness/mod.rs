@@ -60,6 +60,8 @@ pub struct Harness {
     /// Deferred completions of log writes. Those of snapshots are in `written`.
     durable: VecDeque<Input<'static>>,
     written: VecDeque<Input<'static>>,
+    /// The requests for the read index that the leader has not answered.
+    read_index_slots: Vec<usize>,
     polls: VecDeque<Vec<(u64, String)>>,
 }
 
@@ -137,6 +139,7 @@ impl Harness {
             jobs: VecDeque::new(),
             durable: VecDeque::new(),
             written: VecDeque::new(),
+            read_index_slots: Vec::new(),
             polls: VecDeque::new(),
         };
         harness.machine.start(harness.now);
@@ -402,6 +405,16 @@ impl Harness {
         }
         self.now = until;
         self.turn();
+    }
+
+    /// Answers the node's requests for the read index. Returns how many there were.
+    pub fn tell_read_index(&mut self, index: u64) -> usize {
+        let slots = std::mem::take(&mut self.read_index_slots);
+        for &slot in &slots {
+            self.step(Input::ReadIndex(slot, Ok(index)));
+        }
+        self.turn();
+        slots.len()
     }
 
     /// Ends an iteration of the event loop.

@@ -102,8 +102,7 @@ impl Harness {
             }
             // The harness has no cluster discovery.
             Output::Applied(..) | Output::Claimed(_) | Output::Redial(_) => {}
-            // The leader never responds.
-            Output::AskReadIndex(..) => {}
+            Output::AskReadIndex(slot, ..) => self.read_index_slots.push(slot),
             _ => {
                 unreachable!("the harness makes no in-process reads, and the host handles the rest")
             }

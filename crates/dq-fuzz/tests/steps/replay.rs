@@ -1,7 +1,10 @@
-//! How long a restarted follower holds local reads back.
+//! What a follower's reads wait for: the replay after a restart, but not its own disk.
 
 use dq_fuzz::harness::{Harness, Setup, encoded, hello, request, voters};
-use dq_raft::{AppendEntries, HeartbeatSeq, LogEntry, Message, SnapshotMeta, testutil};
+use dq_raft::{
+    AppendEntries, EntryKind, HeartbeatSeq, LogEntry, Message, Payload, SnapshotMeta, testutil,
+};
+use dq_wire::BARRIER_PAYLOAD;
 use dq_wire::batch::{Batch, Options, put_script};
 use dq_wire::codes::wire::NOT_LEADER;
 use dq_wire::header::{PROTOCOL_V1, response_type};
@@ -58,12 +61,16 @@ fn begin_snapshot(harness: &mut Harness) -> u64 {
 
 /// Connects a client that sends a query as HTTP's `level=none` does.
 fn read_locally(harness: &mut Harness) -> u64 {
+    read(harness, u32::MAX)
+}
+
+fn read(harness: &mut Harness, max_age_ms: u32) -> u64 {
     let (name, flags, vfs) = (b"app", 1, b"");
     let mut bytes = PROTOCOL_V1.to_le_bytes().to_vec();
     bytes.extend(request(&Request::Open { name, flags, vfs }));
     let options = Options {
         read_only: true,
-        max_age_ms: u32::MAX,
+        max_age_ms,
         ..Options::default()
     };
     let mut body = options.begin();
@@ -72,31 +79,75 @@ fn read_locally(harness: &mut Harness) -> u64 {
     batch.encode(&mut bytes);
     let id = harness.connect();
     harness.send(id, &bytes);
-    harness.settle();
+    harness.turn();
     id
 }
 
-#[test]
-fn local_reads_wait_for_the_log_while_there_is_a_leader() {
-    let mut harness = restarted();
-    hear_leader_for(&mut harness, 20);
-    assert!(harness.machine.awaits_replay());
-    append(&mut harness, 2, 2, Vec::new());
-    assert!(!harness.machine.awaits_replay());
+const SERVED: [u8; 2] = [response_type::DB, response_type::RESULTS];
+
+fn awaits_replay(harness: &Harness) -> bool {
+    harness.machine.standing().awaits_replay
+}
+
+/// Returns a barrier of term 1.
+fn barrier(index: u64) -> LogEntry {
+    let payload = Payload::from(bytes::Bytes::from_static(&BARRIER_PAYLOAD));
+    testutil::entry(index, 1, EntryKind::Barrier, payload)
 }
 
 #[test]
-fn local_reads_wait_five_seconds_for_a_snapshot() {
+fn local_reads_wait_for_the_log_and_for_what_a_crash_has_taken_from_it() {
+    let mut harness = restarted();
+    hear_leader_for(&mut harness, 20);
+    assert!(awaits_replay(&harness));
+    append(&mut harness, 2, 2, Vec::new());
+    assert!(awaits_replay(&harness), "a reader may have seen entry 3");
+    assert_eq!(harness.tell_read_index(3), 1);
+    let client = read_locally(&mut harness);
+    assert_eq!(harness.responses(client), [response_type::DB]);
+    append(&mut harness, 2, 3, vec![barrier(3)]);
+    assert!(!awaits_replay(&harness));
+    assert_eq!(harness.responses(client), [response_type::RESULTS]);
+
+    // From now on they need no leader.
+    (0..40).for_each(|_| harness.pass(500));
+    let alone = read_locally(&mut harness);
+    assert_eq!(harness.responses(alone), SERVED);
+}
+
+#[test]
+fn local_reads_wait_for_a_snapshot_however_long_it_takes() {
     let mut harness = restarted();
     hear_leader_for(&mut harness, 2);
     let stream = begin_snapshot(&mut harness);
-    hear_leader_for(&mut harness, 2);
-    assert!(harness.machine.awaits_replay());
-    hear_leader_for(&mut harness, 2);
-    assert!(!harness.machine.awaits_replay());
+    hear_leader_for(&mut harness, 20);
+    assert!(awaits_replay(&harness));
     harness.close(stream);
     hear_leader_for(&mut harness, 1);
-    assert!(!harness.machine.awaits_replay(), "it will be sent again");
+    assert!(awaits_replay(&harness));
+}
+
+#[test]
+fn read_does_not_wait_for_the_followers_disk() {
+    let mut harness = restarted();
+    append(&mut harness, 2, 2, Vec::new());
+    harness.tell_read_index(2);
+    harness.defer_disk = true;
+    append(&mut harness, 2, 3, vec![barrier(3), barrier(4)]);
+    assert_eq!(harness.machine.status().applied_index, 2, "nothing reads");
+    let client = read(&mut harness, 0);
+    assert_eq!(harness.tell_read_index(4), 1);
+    assert_eq!(
+        harness.machine.status().applied_index,
+        3,
+        "entry 4 is not committed"
+    );
+    assert_eq!(harness.responses(client), [response_type::DB]);
+    append(&mut harness, 4, 4, Vec::new());
+    assert_eq!(harness.responses(client), [response_type::RESULTS]);
+    assert_eq!(harness.machine.driver().applied_index(), 2);
+    harness.settle();
+    assert_eq!(harness.machine.driver().applied_index(), 4);
 }
 
 #[test]
@@ -111,11 +162,11 @@ fn clients_are_referred_to_the_leader_that_sends_a_snapshot() {
     let late = read_locally(&mut harness);
     assert_eq!(harness.results(late), referred);
 
-    // Without a leader, old data is the best there is.
+    // Without a leader, the old data is no answer either.
     for _ in 0..20 {
         harness.pass(500);
     }
     let alone = read_locally(&mut harness);
-    let responses = harness.responses(alone);
-    assert_eq!(responses, [response_type::DB, response_type::RESULTS]);
+    harness.pass(5000);
+    assert_eq!(harness.results(alone), referred);
 }

@@ -263,6 +263,8 @@ pub struct Driver {
     foreign_leader: Option<(u64, u64)>,
     /// The commit index that an earlier process knew. It only serves to refuse a leader that contradicts it.
     committed_before: u64,
+    /// The last entry that [`Driver::apply_ahead`] has emitted.
+    applied_ahead: u64,
     /// Where the leader's log ended when it told this node, then without a log, that it is not a voter.
     joined_at: Option<EntryId>,
 }

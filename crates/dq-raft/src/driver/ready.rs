@@ -203,6 +203,28 @@ impl Driver {
         ops
     }
 
+    /// Lets a follower apply the committed entries up to `index` without waiting for its own disk. Returns whether there were any.
+    ///
+    /// A crash can take such entries from this node's log, although not from the cluster's. A snapshot that covers them must not
+    /// be published before the writes that were requested earlier. A configuration always waits for the disk.
+    pub fn apply_ahead(&mut self, index: u64) -> bool {
+        let is_restoring = self.pending.iter().any(|it| it.restore.is_some());
+        if self.failed || self.leadership.is_some() || is_restoring {
+            return false;
+        }
+        let applied = self.applied_index().max(self.applied_ahead);
+        for next in applied + 1..=index.min(self.commit_index()) {
+            let Some(entry) =
+                (self.raw.store().get(next)).filter(|it| it.kind != EntryKind::Change)
+            else {
+                break;
+            };
+            self.effects.push(Effect::Apply(entry));
+            self.applied_ahead = next;
+        }
+        self.applied_ahead > applied
+    }
+
     /// Emits the effects that apply committed entries.
     fn apply(&mut self, committed: &[eraftpb::Entry]) {
         let Some(last) = committed.last().map(|entry| entry.index) else {
@@ -215,7 +237,9 @@ impl Driver {
                 .get(entry.index)
                 .expect("nothing above applied is evicted");
             let (index, kind) = (entry.index, entry.kind);
-            self.effects.push(Effect::Apply(entry));
+            if index > self.applied_ahead {
+                self.effects.push(Effect::Apply(entry));
+            }
             if kind == EntryKind::Change {
                 self.membership.commit(index);
                 self.change_committed(index);

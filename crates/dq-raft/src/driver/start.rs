@@ -113,6 +113,7 @@ impl Driver {
             voter_check: voter_check::VoterCheck::default(),
             foreign_leader: None,
             committed_before: 0,
+            applied_ahead: 0,
             joined_at: None,
         };
         driver.pin_timeout();

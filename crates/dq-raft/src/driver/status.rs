@@ -105,7 +105,7 @@ impl Driver {
     }
 
     /// Returns the highest index that was emitted by [`Effect::Apply`](super::Effect::Apply) or
-    /// [`Effect::Restore`](super::Effect::Restore).
+    /// [`Effect::Restore`](super::Effect::Restore), and is durable here. [`Driver::apply_ahead`] may have gone further.
     pub fn applied_index(&self) -> u64 {
         self.raw.raft.raft_log.applied
     }

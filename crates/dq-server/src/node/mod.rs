@@ -136,7 +136,6 @@ impl Replica {
     /// Starts Raft. A sole voter elects itself here.
     pub fn start(&mut self, now: u64) {
         self.now = now;
-        self.raft.started_at = now;
         self.raft.driver.start(now);
         self.drive();
     }

@@ -239,9 +239,8 @@ impl Reader {
     /// Returns a reader of this node's data, however stale it is. On a partitioned follower, the data is as old as the
     /// last contact with the leader. It sends no requests, so it works without a leader.
     ///
-    /// After a restart, queries wait until the node has replayed its log, which takes a leader. If none appears within
-    /// 5 s, or it has to send a snapshot, they read the node's own last snapshot from then on, and can return older data
-    /// than before the restart.
+    /// It never returns older data than before a restart of the node. So after one, queries wait until the node has caught up
+    /// with a leader, and fail with `NoLeader` if that outlasts both their timeout and 10 s.
     ///
     /// Only a node that has become a spare, or cannot store the log, forwards these queries to the leader.
     #[must_use = "this reader stays as it is"]

@@ -366,12 +366,9 @@ impl ReaderRegistry {
         if !self.has_opened {
             return;
         }
-        let standing = node.standing();
         let standing = Standing {
             confirmed_at: None,
-            // Once local reads have run, there is nothing left to protect.
-            awaits_replay: standing.awaits_replay && self.standing.awaits_replay,
-            ..standing
+            ..node.standing()
         };
         if std::mem::replace(&mut self.standing, standing) != standing {
             self.shared.publish(standing);

@@ -110,7 +110,7 @@ impl Request<'_> {
             }
             Err(RecvTimeoutError::Disconnected) => return Err(self.shared.stopped()),
             _ if self.wait == Wait::Replay => format!(
-                "this node has restarted, and has not caught up within {timeout:?}: wait, or read on another node"
+                "this node has restarted, and has not caught up with a leader within {timeout:?}: check that a majority is running, or read on another node"
             ),
             Err(RecvTimeoutError::Timeout) if self.shared.is_spare() => {
                 "this node is a spare, and receives no data unless it is promoted: if the cluster has all its voters and \

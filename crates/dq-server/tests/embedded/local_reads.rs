@@ -43,7 +43,7 @@ fn catching_up_needs_a_read_mode_that_confirms_the_leader() {
 }
 
 #[test]
-fn restart_takes_no_read_back_in_time_unless_there_is_no_leader() {
+fn restart_takes_no_read_back_in_time() {
     let (cluster, nodes, pool) = three(ReadMode::Quorum);
     execute(&pool, "CREATE TABLE counter AS SELECT 7 AS n");
     let restart = || {
@@ -68,7 +68,17 @@ fn restart_takes_no_read_back_in_time_unless_there_is_no_leader() {
     (0..2).for_each(|index| cluster.kill(index).unwrap());
     let node = restart();
     let reader = node.reader("d").unwrap().local().timeout(BRIEFLY);
-    assert_eq!(reader.query_one::<i64>("SELECT 1", ()).unwrap(), 1);
+    let error = reader.query_one::<i64>(READ, ()).unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::NoLeader, "{error}");
+    assert!(error.message().contains("has restarted"), "{error}");
+    cluster.restart(0).unwrap();
+    node.wait_ready(TIMEOUT).unwrap();
+    cluster.kill(0).unwrap();
+    assert_eq!(
+        reader.query_one::<i64>(READ, ()).unwrap(),
+        7,
+        "it needs no leader again"
+    );
 }
 
 #[test]

@@ -122,6 +122,9 @@ impl World {
         for (name, version) in process.machine.databases() {
             self.record_applied(name, version);
         }
+        if process.machine.driver().last_index() == 0 {
+            self.read_memory.forget(node);
+        }
         process.readers = Readers::new(process.machine.databases());
         let local = self.nodes[node].clock.millis(self.now);
         process.machine.start(local);

@@ -52,6 +52,8 @@ struct Read {
 pub(crate) struct ReadMemory {
     /// The last tokens of each list that any node has shown, and the log index that it had applied.
     by_list: BTreeMap<i64, (u64, Vec<i64>)>,
+    /// The last tokens of each list that each node has shown.
+    by_node: BTreeMap<(usize, i64), Vec<i64>>,
 }
 
 /// The origin of a read index request.
@@ -61,6 +63,13 @@ pub(crate) struct ReadIndexRequest {
     incarnation: u64,
     question: u64,
     state: Option<FollowerState>,
+}
+
+impl ReadMemory {
+    /// Forgets what a node has shown, because it starts without a log, and so is a new node.
+    pub(super) fn forget(&mut self, node: usize) {
+        self.by_node.retain(|(other, _), _| *other != node);
+    }
 }
 
 impl Readers {
@@ -131,7 +140,10 @@ impl World {
         let (now, readers) = (slot.clock.micros(self.now), &mut process.readers);
         readers.moments.push((now, began));
         let (need, since, seen) = match began % 8 {
-            0 => (Need::Any, 0, Vec::new()),
+            0 | 3 => {
+                let last = self.read_memory.by_node.get(&(node, list));
+                (Need::Any, 0, last.cloned().unwrap_or_default())
+            }
             1 => {
                 let last = self.read_memory.by_list.get(&list).cloned();
                 let (index, tokens) = last.unwrap_or_default();
@@ -230,6 +242,9 @@ impl World {
                         .by_list
                         .insert(*list, (index, tokens.clone()));
                 }
+                self.read_memory
+                    .by_node
+                    .insert((node, *list), tokens.clone());
                 history.list_read(*list, *since, tokens);
             }
             Err(why) => history.report_violation(format!("node {}: list {list}: {why}", node + 1)),

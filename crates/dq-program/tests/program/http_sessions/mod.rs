@@ -530,7 +530,7 @@ fn response_stays_within_its_limit() {
 }
 
 #[test]
-fn level_none_waits_for_the_replay_unless_there_is_no_leader() {
+fn level_none_waits_for_the_replay_or_fails() {
     let (mut servers, http) = start_three();
     pool(&servers, "app").run("CREATE TABLE t AS SELECT 42");
     let query = |sql: &str| get(&http[1], &format!("/db/query?db=app&level=none&q={sql}")).body;
@@ -546,7 +546,10 @@ fn level_none_waits_for_the_replay_unless_there_is_no_leader() {
 
     testutil::kill_all(&mut servers);
     start(&mut servers[1..2]);
-    assert_contains!(query("SELECT+1"), "[[1]]");
+    let refused = get(&http[1], "/db/query?db=app&level=none&q=SELECT+1");
+    assert_eq!(refused.status, 503, "{refused:?}");
+    start(&mut servers[..1]);
+    wait_until(TIMEOUT, read, |body| body.contains("[[42]]"));
 }
 
 #[test]

@@ -114,7 +114,7 @@ impl<D: Disk> Log<D> {
         !self.is_full && self.writer.lacks_segments()
     }
 
-    /// Performs all of this work with a single sync of the log.
+    /// Performs all of this work with a single sync of the log, and one more before a snapshot is published.
     pub fn write(
         &mut self,
         work: impl IntoIterator<Item = DiskWork>,
@@ -130,6 +130,8 @@ impl<D: Disk> Log<D> {
                     batch.push(persist);
                 }
                 DiskWork::Publish(meta) => {
+                    // A follower's snapshot may cover entries that are still in the batch, and the log must not end before it.
+                    self.write_batch(&mut batch, &mut report)?;
                     self.writer.publish_snapshot(&meta)?;
                     report(Input::SnapshotWritten(meta, true));
                 }
@@ -151,14 +153,23 @@ impl<D: Disk> Log<D> {
                 DiskWork::DiscardSnapshot(name) => self.damaged.push(name),
             }
         }
-        if !batch.is_empty() {
-            report(Input::Durable(self.writer.write(&batch)?));
-        }
+        self.write_batch(&mut batch, &mut report)?;
         let snapshots = self.writer.snapshots();
         self.damaged.retain(|name| snapshots.contains(name));
         let is_older_damaged = self.damaged.iter().any(|it| snapshots.last() != Some(it));
         if is_older_damaged || self.has_checkpoint.load(Ordering::Acquire) {
             self.writer.remove_older_snapshots()?;
+        }
+        Ok(())
+    }
+
+    fn write_batch(
+        &mut self,
+        batch: &mut Vec<Persist>,
+        report: &mut impl FnMut(Input<'static>),
+    ) -> Result<(), DiskError> {
+        if !batch.is_empty() {
+            report(Input::Durable(self.writer.write(&std::mem::take(batch))?));
         }
         Ok(())
     }

@@ -11,6 +11,7 @@ use super::transfer::{AfterQuiesce, SUCCESSOR_MS, Transfer};
 use crate::config::Settings;
 use crate::node::request::pages::PageWait;
 use crate::node::request::read_confirmation::PendingReads;
+use crate::node::request::standing::Restart;
 use crate::node::request::{RaftRequest, State};
 use crate::node::sessions::connection::{Conn, ConnId};
 use crate::node::{Replica, earliest};
@@ -110,6 +111,7 @@ impl Replica {
         if leader.serving || self.databases.applied < leader.first_index {
             return;
         }
+        self.raft.restart = Restart::Confirmed;
         leader.serving = true;
         leader.serving_since = self.now;
         let unanswered = self.databases.unanswered.take_previous();

@@ -9,6 +9,7 @@ use super::leader::transfer::SUCCESSOR_MS;
 use super::{Output, Replica};
 use crate::config::Settings;
 use crate::error::FULL;
+use crate::node::request::standing::Restart;
 use membership::Members;
 
 pub(crate) mod cluster_identity;
@@ -35,13 +36,12 @@ pub(crate) struct Raft {
     pub(crate) members: Members,
     /// The earliest time to store a lease bound. `u64::MAX` while a store is in progress.
     store_lease_at: u64,
-    /// The term and index of the last entry that the previous process may have applied.
+    /// The term and index of the last entry that the previous process has stored.
     pub(crate) log_end_at_start: (u64, u64),
     /// The node was started before it had caught up from a rebuild.
     pub(crate) was_rebuilding: bool,
-    /// When Raft was started, in ms.
-    pub(crate) started_at: u64,
-    /// A leader has begun to send a snapshot since then. This stays set if the transfer fails, since it will be repeated.
+    pub(crate) restart: Restart,
+    /// A leader has begun to send a snapshot since the start. This stays set if the transfer fails, since it will be repeated.
     pub(crate) was_sent_snapshot: bool,
 }
 
@@ -63,7 +63,11 @@ impl Raft {
         Raft {
             log_end_at_start: driver.log_end(),
             was_rebuilding: false,
-            started_at: 0,
+            restart: if driver.last_index() == 0 {
+                Restart::Confirmed
+            } else {
+                Restart::Unconfirmed
+            },
             was_sent_snapshot: false,
             driver,
             effects: VecDeque::new(),
@@ -221,6 +225,7 @@ impl Replica {
             )),
             Effect::LeadershipBegan(leadership) => {
                 self.sessions.stats.counters.leaderships += 1;
+                self.stop_confirming_restart();
                 self.leadership.leader = Some(Leader::new(leadership.first_index));
             }
             Effect::LeadershipEnded(_) => self.end_leadership(),

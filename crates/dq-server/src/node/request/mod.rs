@@ -41,7 +41,7 @@ pub(crate) mod repeats;
 pub(crate) mod response;
 pub(crate) mod restore_only;
 pub(crate) mod resume;
-mod standing;
+pub(crate) mod standing;
 
 /// The heartbeat timeout reported in the response to CLIENT. It is not enforced.
 const HEARTBEAT_MS: u64 = 15_000;

@@ -11,7 +11,8 @@
 //!   on a follower:  arrival ─▶ ask the leader ─▶ its applied index ─▶ applied here too ───▶ ready
 //! ```
 //!
-//! A follower may apply an entry before the leader does, since the leader's disk may be the slowest. To keep reads
+//! A follower applies the entries that a read waits for without waiting for its own disk, since a majority has them on theirs.
+//! It may also apply an entry before the leader does, since the leader's disk may be the slowest. To keep reads
 //! monotonic across nodes, the leader includes everything that was committed when a read arrived.
 //!
 //! One request to the leader serves all waiting reads. A read that arrives while it is in flight needs another
@@ -33,7 +34,8 @@ use dq_wire::request::FollowerState;
 use dq_wire::response::Response;
 
 use super::pages::{LEADER_UNSUPPORTED, PageWait};
-use super::{Executor, RaftRequest, Request, State};
+use super::standing::Restart;
+use super::{RaftRequest, Request, State};
 use crate::error::NOT_LEADER;
 use crate::freshness::{Need, Verdict, Wait};
 use crate::node::sessions::connection::{Conn, ConnId};
@@ -58,6 +60,9 @@ pub const SESSION_READS: ReadId = 1 << 62;
 
 /// The first id for reads by the host application.
 pub const PROGRAM_READS: ReadId = 1 << 63;
+
+/// The id of the read with which a node [confirms its restart](super::standing).
+const RESTART_READ: ReadId = PROGRAM_READS - 1;
 
 /// Why the read index is unavailable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -280,6 +285,13 @@ impl Replica {
     /// Requests the read index from the leader for all reads that arrived since the last request. Called at the end of
     /// a loop iteration.
     pub(crate) fn request_read_index(&mut self) {
+        if self.raft.restart == Restart::Unconfirmed
+            && self.applies_ahead()
+            && ![0, self.settings.id].contains(&self.leader_id())
+        {
+            self.raft.restart = Restart::Asking;
+            self.leadership.reads.unasked.insert(RESTART_READ);
+        }
         self.start_confirming_reads();
         let pending = &mut self.leadership.reads;
         let Some(slot) = pending.next_slot().filter(|_| pending.ask_at <= self.now) else {
@@ -296,6 +308,14 @@ impl Replica {
             let state = self.raft.driver.follower_state();
             self.out
                 .push_back(Output::AskReadIndex(slot, address, state));
+        }
+    }
+
+    /// Withdraws the request that follows a restart. A leader has everything once it serves.
+    pub(crate) fn stop_confirming_restart(&mut self) {
+        if self.raft.restart == Restart::Asking {
+            self.raft.restart = Restart::Unconfirmed;
+            self.leadership.reads.forget(RESTART_READ);
         }
     }
 
@@ -327,6 +347,9 @@ impl Replica {
                 for id in asked {
                     if id >= PROGRAM_READS {
                         self.out.push_back(Output::ReadReady(id, Err(why)));
+                    } else if id == RESTART_READ {
+                        // Under such a leader, the replay is all that can be known.
+                        self.raft.restart = Restart::Confirmed;
                     } else if id >= SESSION_READS {
                         self.with(id - SESSION_READS, Replica::read_is_unsupported);
                     }
@@ -355,6 +378,13 @@ impl Replica {
             self.leadership.reads.applying.pop_first();
             self.read_is_ready(id);
         }
+        let mut awaited = self.leadership.reads.applying.iter();
+        if let Some(&(index, _)) = awaited.rfind(|(_, id)| *id != RESTART_READ)
+            && self.applies_ahead()
+            && self.raft.driver.apply_ahead(index)
+        {
+            self.raft.mark_due();
+        }
         if !self.leadership.reads.replaying.is_empty() && !self.awaits_replay() {
             // A client is sent away at the end of its wait, if it cannot be served.
             let serves_clients = self.admit(Need::Any) == Verdict::Now;
@@ -379,6 +409,10 @@ impl Replica {
     fn read_is_ready(&mut self, id: ReadId) {
         if id >= PROGRAM_READS {
             return self.out.push_back(Output::ReadReady(id, Ok(())));
+        }
+        if id == RESTART_READ {
+            self.raft.restart = Restart::Confirmed;
+            return;
         }
         if id >= SESSION_READS {
             return self.sessions.read_is_confirmed(id - SESSION_READS);
@@ -426,8 +460,7 @@ impl Replica {
         let Verdict::After(wait) = verdict else {
             return true;
         };
-        let until = self.replay_deadline().filter(|_| wait == Wait::Replay);
-        let until = until.unwrap_or(self.now + READ_TIMEOUT_MS);
+        let until = self.now + READ_TIMEOUT_MS;
         let handle = conn.session.as_ref().and_then(|s| s.handle.as_ref());
         let in_transaction = handle.is_some_and(|handle| handle.txn_state() != TxnState::None);
         if in_transaction {
@@ -441,20 +474,9 @@ impl Replica {
         false
     }
 
-    /// Rejects a statement whose read could not be confirmed, so that the client can try another node. A local read
-    /// runs instead, if it no longer has to wait for the replay.
+    /// Rejects a statement whose read could not be confirmed, so that the client can try another node.
     pub(crate) fn read_is_refused(&mut self, conn: &mut Conn) {
         self.leadership.reads.forget(SESSION_READS + conn.id);
-        if (conn.batch()).is_some_and(|batch| batch.verdict == Verdict::After(Wait::Replay))
-            && self.admit(Need::Any) == Verdict::Now
-            && let Some(request) = &mut conn.request
-            && matches!(request.state, State::AwaitingIndex { .. })
-        {
-            request
-                .state
-                .advance(|work| State::Ready(work, Executor::EventLoop));
-            return self.sessions.wake(conn);
-        }
         if let Some(State::AwaitingIndex { .. } | State::Pages(PageWait::Index { .. })) =
             conn.state()
         {

@@ -1,9 +1,8 @@
 //! Sums the node's state up as its [`Standing`], from which the [rules for reads](crate::freshness) decide.
 //!
-//! A restarted node is back at its snapshot until a leader tells it what is committed. Page clients always wait for that
-//! replay. Other local reads are promised to work without a leader, so they wait only if one appears in time.
-//! A node that is sent a snapshot replays nothing, possibly for minutes. It refers clients to the leader. Readers in its
-//! own process have nowhere else to go, so for them it is like a node without a leader.
+//! A restarted node is back at its snapshot until a leader tells it what is committed, so local reads wait for it to replay its
+//! log. That alone would not keep them from going back in time: a follower lets reads see committed entries that its own disk
+//! does not have yet, and a crash takes those from its log. So it also asks for one confirmation.
 
 use dq_wire::Role;
 
@@ -11,8 +10,18 @@ use crate::error::{NOT_LEADER, Refusal};
 use crate::freshness::{Asker, Need, Standing, Supply, Verdict};
 use crate::node::Replica;
 
-/// How long a restarted node waits for its replay to begin before it serves local reads from its snapshot.
-const REPLAY_WAIT_MS: u64 = 5_000;
+/// Until its leader has been heard, any node looks like a spare. After this long without one, it is taken for one.
+const SPARE_AFTER_MS: u64 = 5_000;
+
+/// How far a node has got with the confirmation that follows its start.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Restart {
+    /// It knows no leader to ask.
+    Unconfirmed,
+    Asking,
+    /// It has everything that was committed before it started, or it started without a log.
+    Confirmed,
+}
 
 /// Sends the client of a local read to another node.
 const NOT_REPLICATING: Refusal = Refusal {
@@ -89,7 +98,7 @@ impl Replica {
         let mut members = driver.committed_configuration().0.servers.iter();
         let gets_data = members.any(|it| it.id == self.settings.id && it.role != Role::Spare);
         let is_complete =
-            driver.term_at(applied).is_some() && self.has_replayed() && !driver.has_lost_log();
+            driver.term_at(applied).is_some() && self.is_restored() && !driver.has_lost_log();
         (gets_data && is_complete).then_some(applied)
     }
 
@@ -103,32 +112,31 @@ impl Replica {
         (term, applied) >= self.raft.log_end_at_start
     }
 
-    /// Returns whether local reads of SQL have to wait, because they could see older data than before the restart.
-    pub fn awaits_replay(&self) -> bool {
-        let is_patient = || self.replay_deadline().is_none_or(|at| self.now < at);
-        if self.is_rebuilding() {
-            // If the leader served them meanwhile, they would go back in time when this node takes over. A spare never does,
-            // but until its leader has been heard, any node looks like one.
-            return !self.is_idle_spare() || is_patient();
-        }
-        !self.has_replayed() && self.is_replicating() && is_patient()
+    /// Returns whether the node has all that its readers can have seen before its restart.
+    fn is_restored(&self) -> bool {
+        self.has_replayed() && (self.raft.restart == Restart::Confirmed || !self.applies_ahead())
     }
 
-    /// Returns whether the node could serve older data than before its restart until a snapshot has arrived, while a leader
-    /// has the current data.
+    /// Returns whether a follower applies the entries that a read waits for before its own disk has them. Programs on the C library
+    /// read from the leader.
+    pub(super) fn applies_ahead(&self) -> bool {
+        !self.settings.follows_c_dqlite
+    }
+
+    /// Returns whether local reads have to wait, because they could see older data than before the restart.
+    pub(super) fn awaits_replay(&self) -> bool {
+        if self.is_rebuilding() {
+            // If the leader served them meanwhile, they would go back in time when this node takes over. A spare never does.
+            let since = self.raft.members.waiting.since();
+            return !self.is_idle_spare() || since.is_none_or(|at| self.now < at + SPARE_AFTER_MS);
+        }
+        !self.is_restored() && self.is_replicating()
+    }
+
+    /// Returns whether the replay has to wait for a snapshot, while a leader has the current data.
     fn awaits_snapshot(&self) -> bool {
         self.raft.was_sent_snapshot
-            && !self.has_replayed()
+            && !self.is_restored()
             && self.raft.members.waiting.hears_leader()
-    }
-
-    /// Returns when local reads stop waiting, unless a leader is replaying the log to this node.
-    pub(super) fn replay_deadline(&self) -> Option<u64> {
-        let since = if self.raft.was_sent_snapshot {
-            self.raft.started_at
-        } else {
-            self.raft.members.waiting.since()?
-        };
-        Some(since + REPLAY_WAIT_MS)
     }
 }
