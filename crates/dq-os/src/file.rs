@@ -68,6 +68,15 @@ impl<'a> Replacement<'a> {
     }
 }
 
+/// Returns a path that keeps its meaning if the program changes its working directory.
+///
+/// A relative path stays as it is if that directory cannot be reached from the root, as when a user runs a command in another
+/// one's private home.
+pub fn anchored(path: &Path) -> PathBuf {
+    let base = std::env::current_dir().ok().filter(|it| it.exists());
+    base.unwrap_or_default().join(path)
+}
+
 /// Appends to a file's name, as SQLite does for a database's WAL and journal.
 pub fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
     let mut path = path.as_os_str().to_owned();

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant, SystemTime};
 
+use dq_os::file::anchored;
 use dq_wire::rights::Rights;
 use rustls::client::Resumption;
 use rustls::crypto::CryptoProvider;
@@ -118,10 +119,11 @@ impl TlsConfig {
         key: impl Into<PathBuf>,
         authorities: impl Into<PathBuf>,
     ) -> Result<TlsConfig, TlsError> {
+        // The files are read again later, when the program may have changed its working directory.
         let paths = [
-            absolute(certificate)?,
-            absolute(key)?,
-            absolute(authorities)?,
+            anchored(&certificate.into()),
+            anchored(&key.into()),
+            anchored(&authorities.into()),
         ];
         TlsConfig::load(Files::new(Source::Pem, paths))
     }
@@ -146,7 +148,7 @@ impl TlsConfig {
     /// # Errors
     /// The file cannot be read, holds neither of these, or is open to all users.
     pub fn from_secret_file(file: impl Into<PathBuf>) -> Result<TlsConfig, TlsError> {
-        let file = absolute(file)?;
+        let file = anchored(&file.into());
         TlsConfig::load(Files::new(
             Source::SecretFile,
             [(); 3].map(|()| file.clone()),
@@ -217,7 +219,7 @@ impl TlsConfig {
     /// The file cannot be read, or a list is malformed or not signed by a trusted CA.
     pub fn revocation_list(&self, file: impl Into<PathBuf>) -> Result<TlsConfig, TlsError> {
         TlsConfig::load(Files {
-            revocation_list: Some(absolute(file)?),
+            revocation_list: Some(anchored(&file.into())),
             ..self.0.files.clone()
         })
     }
@@ -669,12 +671,6 @@ impl Files {
             is_revoked,
         })
     }
-}
-
-/// The files are read again later, when the program may have changed its working directory.
-fn absolute(path: impl Into<PathBuf>) -> Result<PathBuf, TlsError> {
-    let path = path.into();
-    std::path::absolute(&path).map_err(|error| at(&path, &error))
 }
 
 pub(crate) fn at(path: &Path, what: &dyn fmt::Display) -> TlsError {

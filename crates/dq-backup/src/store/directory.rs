@@ -32,7 +32,7 @@ const PART: u64 = 1 << 20;
 pub(crate) struct Directory {
     /// The root as it was given, for messages.
     name: PathBuf,
-    /// It is absolute, since an application that embeds a node may change its working directory.
+    /// An application that embeds a node may change its working directory.
     root: PathBuf,
     /// The data directory, if the writer is a node.
     data: Option<PathBuf>,
@@ -46,8 +46,7 @@ impl Directory {
     pub(super) fn new(root: &Path, data: Option<&Path>) -> Directory {
         Directory {
             name: root.to_owned(),
-            // If the working directory is gone, the first request reports that.
-            root: std::path::absolute(root).unwrap_or_else(|_| root.to_owned()),
+            root: dq_os::file::anchored(root),
             data: data.map(Path::to_owned),
         }
     }

@@ -83,6 +83,33 @@ fn relative_certificate_is_reloaded_after_chdir() {
 }
 
 #[test]
+fn relative_certificate_is_read_below_a_closed_directory() {
+    use std::os::unix::fs::PermissionsExt;
+
+    use dq_blackbox::tls::{Authority, Flaw};
+
+    in_own_process(|| {
+        let (home, authority) = (tempfile::tempdir().unwrap(), Authority::new());
+        let set_mode = |path: &std::path::Path, mode| {
+            std::fs::set_permissions(path, PermissionsExt::from_mode(mode)).unwrap()
+        };
+        let work = home.path().join("work");
+        std::fs::create_dir(&work).unwrap();
+        set_mode(&work, 0o777);
+        std::env::set_current_dir(&work).unwrap();
+        set_mode(home.path(), 0o000);
+        // Permissions do not stop root.
+        let user = nix::unistd::geteuid();
+        nix::unistd::seteuid(if user.is_root() { 65534.into() } else { user }).unwrap();
+        assert!(!work.exists());
+        let files = authority.issue("".as_ref(), &["127.0.0.1"], Flaw::None);
+        files.config().check_node().unwrap();
+        nix::unistd::seteuid(user).unwrap();
+        set_mode(home.path(), 0o700);
+    });
+}
+
+#[test]
 fn forked_child_is_refused_and_leaves_the_nodes_to_its_parent() {
     in_own_process(|| {
         let (single, cluster) = (
