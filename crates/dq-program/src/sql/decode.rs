@@ -19,7 +19,7 @@ struct Advice {
 
 const USE_OPTION: Advice = Advice {
     malformed: "name the file's encoding, as in --encoding windows-1252",
-    nul: "for UTF-16, add --encoding utf-16le or utf-16be; if it is CSV data, add --encoding utf-8",
+    nul: "the file is probably UTF-16, so add --encoding utf-16le or utf-16be; only if you know that its values contain NULs, name its real encoding, as in --encoding utf-8",
 };
 
 const CONVERT: Advice = Advice {
@@ -39,7 +39,7 @@ pub(crate) struct Source<R> {
     input: BufReader<R>,
     /// `None` after the end of the input.
     decoder: Option<Decoder>,
-    /// UTF-16 without a byte order mark can be valid UTF-8 with NULs, so they are data only if the user has named UTF-8.
+    /// UTF-16 without a byte order mark can be valid UTF-8 with NULs, so they are data only if the user has named an encoding.
     allows_nul: bool,
     advice: &'static Advice,
     decoded: Cursor<Vec<u8>>,
@@ -52,7 +52,7 @@ pub(crate) fn text<R: Read>(input: R, encoding: Option<&'static Encoding>) -> Te
     let source = Source {
         input: BufReader::with_capacity(CHUNK, input),
         decoder: Some(encoding.unwrap_or(UTF_8).new_decoder()),
-        allows_nul: encoding == Some(UTF_8),
+        allows_nul: encoding.is_some(),
         advice: &USE_OPTION,
         decoded: Cursor::default(),
         broken: None,
@@ -105,7 +105,11 @@ impl<R: Read> Read for Source<R> {
             let (result, read, written) =
                 decoder.decode_to_utf8_without_replacement(raw, &mut text, raw.is_empty());
             text.truncate(written);
-            if !self.allows_nul && text.contains(&0) {
+            // UTF-16 may be malformed as UTF-8 before its first NUL.
+            let hides_nul = result != DecoderResult::InputEmpty
+                && decoder.encoding() == UTF_8
+                && raw.contains(&0);
+            if !self.allows_nul && (hides_nul || text.contains(&0)) {
                 text = text.into_iter().take_while(|byte| *byte != 0).collect();
                 let reason = format!("there is a NUL byte: {}", self.advice.nul);
                 self.broken = other_format(raw).or(Some(reason));
@@ -191,18 +195,20 @@ mod tests {
     }
 
     #[test]
-    fn nul_is_data_only_in_named_utf8() {
+    fn nul_is_data_only_in_a_named_encoding() {
         for (bytes, encoding) in [
             (&b"i\0d\0"[..], None),
             (b"\0i\0d", None),
-            (b"i\0d\0", Some("cp1252")),
             // UTF-32, whose mark begins with that of UTF-16.
             (b"\xFF\xFE\0\0i\0\0\0", None),
         ] {
             let error = read(bytes, encoding).expect_err("it has a NUL");
             assert!(error.contains("--encoding utf-16le"), "{error}");
         }
+        let error = io::read_to_string(text(&b"\xC9\0b\0"[..], None)).expect_err("it has a NUL");
+        assert!(error.to_string().contains("--encoding utf-16le"), "{error}");
         assert_eq!(read(b"a\0b", Some("utf-8")).as_deref(), Ok("a\0b"));
+        assert_eq!(read(b"\xE4\0", Some("cp1252")).as_deref(), Ok("ä\0"));
     }
 
     #[test]

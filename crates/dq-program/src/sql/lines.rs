@@ -18,7 +18,9 @@ pub(crate) fn read_line(
     let length = input.take(available as u64).read_until(b'\n', &mut line)?;
     if line.pop_if(|last| *last == b'\n').is_none() && length == available {
         let mib = *STATEMENT_BYTES_MAX >> 20;
-        return refuse(&format!("a statement has more than {mib} MiB"));
+        return refuse(&format!(
+            "a statement has more than {mib} MiB: look for an unclosed quote, or use a machine with more memory"
+        ));
     }
     let line = String::from_utf8(line).map_err(io::Error::other)?;
     if splitter.needs_line_feeds(&line) {

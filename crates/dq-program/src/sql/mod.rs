@@ -23,10 +23,10 @@ use self::lines::read_line;
 use self::splitter::{Splitter, Statement};
 use crate::Result;
 
-/// Maximum bytes per statement or row, so that an unclosed quote cannot use up the memory. Several copies of one exist at a
-/// time. The upper bound is SQLite's limit.
+/// Maximum bytes per statement or row, so that an unclosed quote cannot use up the memory. While SQLite runs one, there are
+/// eight copies of it beside its pages. The upper bound is SQLite's limit.
 pub(crate) static STATEMENT_BYTES_MAX: LazyLock<usize> =
-    LazyLock::new(|| (memory::for_bulk_work() / 2).clamp(64 << 20, 1_000_000_000));
+    LazyLock::new(|| (memory::beside_pages() / 8).clamp(64 << 20, 1_000_000_000));
 
 /// Runs a statement that may have result columns to its end.
 pub(crate) fn run_ignoring_rows(session: &mut Session, sql: &str) -> dq_client::Result<()> {
