@@ -14,7 +14,7 @@
 //! - The member list is also refreshed after the same object is started a second time.
 
 use std::ffi::c_void;
-use std::fs::{self};
+use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};

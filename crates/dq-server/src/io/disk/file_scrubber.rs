@@ -28,7 +28,7 @@ use super::uncached::Uncached;
 use crate::io::mailbox::Mailbox;
 use crate::io::sys::clock::now_ms;
 use crate::io::sys::host::Host;
-use crate::io::sys::threads::{self};
+use crate::io::sys::threads;
 use crate::node::Input;
 use crate::repair::scrub::FileSchedule;
 

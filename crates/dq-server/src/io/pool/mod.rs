@@ -17,7 +17,7 @@ use dq_os::lock;
 use dq_vfs::{InterruptHandle, Notice};
 
 use super::mailbox::{Mail, Mailbox};
-use super::sys::threads::{self};
+use super::sys::threads;
 use crate::exec::{self, Finished, Job, Outcome};
 use crate::node::sessions::connection::ConnId;
 use priority::{Priority, Thread};

@@ -26,7 +26,7 @@ use crate::io::peer::page_source::PageSource;
 use crate::io::peer::stream::Peers;
 use crate::io::sys::clock::wall_nanos;
 use crate::io::sys::host::Host;
-use crate::io::sys::threads::{self};
+use crate::io::sys::threads;
 use crate::node::Input;
 use crate::repair::{Action, Observation, Repair, Source};
 
