@@ -66,7 +66,7 @@ fn commands_work_within_the_rights() {
 fn writer_loads_a_dump_with_the_shell() {
     let ca = Ca::new();
     let server = ca.single(&[]);
-    let dump = "DROP TABLE t; BEGIN TRANSACTION; CREATE TABLE c (a REFERENCES p); INSERT INTO \"c\" VALUES(7); \
+    let dump = "DROP TABLE t; PRAGMA foreign_keys=OFF; BEGIN TRANSACTION; CREATE TABLE c (a REFERENCES p); INSERT INTO \"c\" VALUES(7); \
                 CREATE TABLE p (a PRIMARY KEY); INSERT INTO p VALUES(7); COMMIT; SELECT a FROM c";
     let mut shell = ca.command("writer", &server, "sql");
     assert_eq!(shell.args(["--database=sales", dump]).succeeds(), "7\n");
