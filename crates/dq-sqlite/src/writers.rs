@@ -214,6 +214,10 @@ impl Writers {
                     let waiting = state.turns.waiting();
                     drop(state);
                     let version = self.complete(&mut link, &update, waiting, local);
+                    if version.is_none() {
+                        // The kept version is too far behind to build on, and could pass for the latest after the node has overtaken it.
+                        *lock(&self.ahead) = Ahead::default();
+                    }
                     return Ok(Some(self.start(id, link, &update, version)));
                 }
                 Ok(Some(_)) => state.turns.keep_place(id, link),

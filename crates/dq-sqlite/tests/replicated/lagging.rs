@@ -3,9 +3,8 @@
 use std::sync::{Arc, RwLock};
 
 use dq_blackbox::proxy::Proxy;
-use dq_blackbox::testutil::wait_for;
 
-use crate::cluster::{GROUP_COMMIT, TIMEOUT, assert_intact, number, run};
+use crate::cluster::{GROUP_COMMIT, assert_intact, number, run};
 use crate::proxy::start_with;
 
 #[test]
@@ -70,10 +69,9 @@ fn writer_does_not_wait_for_its_node() {
         drop(closed);
 
         assert_eq!(number(&lagging, "SELECT n FROM counter"), 7);
-        // That read needed only pages that the process has kept, so the node may still be catching up.
-        let leader = cluster.node(0).status().unwrap().applied_index;
-        wait_for(TIMEOUT, "the node has caught up", || applied() >= leader);
-        assert_eq!(reads_after(1), 0);
+        let closed = gate.write().unwrap();
+        assert_eq!(reads_after(1), 0, "it builds on its node's version again");
+        drop(closed);
         assert_intact(&lagging);
     }
 }
