@@ -118,6 +118,15 @@ fn local_reads(plan: &mut Plan) {
     plan.faults = vec![Fault::Isolate, Fault::Transfer, Fault::Pause];
 }
 
+/// Lets followers serve reads from entries that a power cut then takes from them.
+fn reads_ahead_of_disks(plan: &mut Plan) {
+    plan.program_reads = true;
+    plan.think = MS;
+    plan.disk = (30, 40 * MS);
+    plan.faults = vec![Fault::SlowDisk, Fault::PowerCut, Fault::PowerCut];
+    plan.at_leader = 0;
+}
+
 /// Makes operators repeat a mistake, with few other faults.
 fn operator_error(plan: &mut Plan, mistake: Fault) {
     plan.peers = true;
@@ -520,6 +529,24 @@ found! {
         plan.faults = vec![Fault::SlowDisk];
     };
     local_read_before_apply: ReadUnapplied within 10, local_reads;
+    latest_read_unconfirmed: LatestAtOnce within 10, local_reads;
+    bounded_read_of_any_age: AnyAgeIsRecent within 20, local_reads;
+    local_read_behind_its_client: SeenIndexIgnored within 10, local_reads;
+    local_read_before_the_replay: ReplayNotAwaited within 10, |plan| {
+        local_reads(plan);
+        plan.faults = vec![Fault::Kill];
+    };
+    local_read_on_a_former_standby: LeftBehindServes within 40, |plan| {
+        local_reads(plan);
+        (plan.nodes, plan.churn, plan.standbys) = (4, true, true);
+        (plan.faults, plan.at_leader) = (vec![Fault::Kill], 0);
+    };
+    local_read_behind_a_crashed_reader: RestartUnconfirmed within 40, reads_ahead_of_disks;
+    uncommitted_entry_applied_for_a_read: ApplyAheadOfCommit within 10, reads_ahead_of_disks;
+    snapshot_ahead_of_the_log: SnapshotBeforeItsLog within 40, |plan| {
+        reads_ahead_of_disks(plan);
+        snapshots(plan, 4, 8);
+    };
     read_only_session_reads_too_early: ReadOnlyAtOnce within 10, |plan| {
         plan.clients = 4;
         plan.think = MS;

@@ -21,6 +21,8 @@ fn check(mode: ReadMode, seeds: std::ops::RangeInclusive<u64>) -> u64 {
             Fault::Pause,
             Fault::Transfer,
             Fault::Kill,
+            Fault::SlowDisk,
+            Fault::PowerCut,
         ];
         let report = dq_sim::run_plan(seed, plan, rng, false);
         assert!(
