@@ -14,17 +14,21 @@ const CHUNK: usize = 64 << 10;
 /// What the user can do about input that is refused.
 struct Advice {
     malformed: &'static str,
+    /// For a NUL on the first line, where UTF-16 has one.
+    utf16: &'static str,
     nul: &'static str,
 }
 
 const USE_OPTION: Advice = Advice {
     malformed: "name the file's encoding, as in --encoding windows-1252",
-    nul: "the file is probably UTF-16, so add --encoding utf-16le or utf-16be; only if you know that its values contain NULs, name its real encoding, as in --encoding utf-8",
+    utf16: "if the file is UTF-16, add --encoding utf-16le or utf-16be; if it is UTF-32, convert it to UTF-8 with iconv",
+    nul: "if it belongs to a CSV value, add --encoding utf-8, and convert a file in another encoding to UTF-8 with iconv first",
 };
 
 const CONVERT: Advice = Advice {
     malformed: "convert the file from its encoding, as in `iconv -f windows-1252 -t utf-8`",
-    nul: "convert UTF-16 with `iconv -f utf-16le -t utf-8`, or from utf-16be",
+    utf16: "convert UTF-16 with `iconv -f utf-16le -t utf-8`, or from utf-16be",
+    nul: "SQL cannot contain one, so write it as char(0)",
 };
 
 /// SQLite stores text unchecked, so a dump may mix encodings.
@@ -39,8 +43,10 @@ pub(crate) struct Source<R> {
     input: BufReader<R>,
     /// `None` after the end of the input.
     decoder: Option<Decoder>,
-    /// UTF-16 without a byte order mark can be valid UTF-8 with NULs, so they are data only if the user has named an encoding.
+    /// UTF-16 without a byte order mark can be valid UTF-8 with NULs, so they are data only if the user has named UTF-8.
     allows_nul: bool,
+    /// Some text has followed a line feed.
+    is_past_first_line: bool,
     advice: &'static Advice,
     decoded: Cursor<Vec<u8>>,
     /// Why the rest cannot be decoded.
@@ -52,7 +58,8 @@ pub(crate) fn text<R: Read>(input: R, encoding: Option<&'static Encoding>) -> Te
     let source = Source {
         input: BufReader::with_capacity(CHUNK, input),
         decoder: Some(encoding.unwrap_or(UTF_8).new_decoder()),
-        allows_nul: encoding.is_some(),
+        allows_nul: encoding == Some(UTF_8),
+        is_past_first_line: false,
         advice: &USE_OPTION,
         decoded: Cursor::default(),
         broken: None,
@@ -105,13 +112,24 @@ impl<R: Read> Read for Source<R> {
             let (result, read, written) =
                 decoder.decode_to_utf8_without_replacement(raw, &mut text, raw.is_empty());
             text.truncate(written);
+            let is_utf8 = decoder.encoding() == UTF_8;
+            let nul =
+                (text.iter().position(|byte| *byte == 0)).filter(|_| !(self.allows_nul && is_utf8));
+            text.truncate(nul.unwrap_or(written));
+            self.is_past_first_line |= text.split_last().is_some_and(|(_, it)| it.contains(&b'\n'));
             // UTF-16 may be malformed as UTF-8 before its first NUL.
+            let mut first_line = raw.iter().take_while(|byte| **byte != b'\n');
             let hides_nul = result != DecoderResult::InputEmpty
-                && decoder.encoding() == UTF_8
-                && raw.contains(&0);
-            if !self.allows_nul && (hides_nul || text.contains(&0)) {
-                text = text.into_iter().take_while(|byte| *byte != 0).collect();
-                let reason = format!("there is a NUL byte: {}", self.advice.nul);
+                && is_utf8
+                && !self.is_past_first_line
+                && first_line.any(|byte| *byte == 0);
+            if nul.is_some() || hides_nul {
+                let advice = if self.is_past_first_line {
+                    self.advice.nul
+                } else {
+                    self.advice.utf16
+                };
+                let reason = format!("there is a NUL byte: {advice}");
                 self.broken = other_format(raw).or(Some(reason));
             } else if let DecoderResult::Malformed(length, behind) = result {
                 // The character may have begun in the previous chunk.
@@ -195,12 +213,15 @@ mod tests {
     }
 
     #[test]
-    fn nul_is_data_only_in_a_named_encoding() {
+    fn nul_is_data_only_if_utf8_is_named() {
         for (bytes, encoding) in [
             (&b"i\0d\0"[..], None),
             (b"\0i\0d", None),
             // UTF-32, whose mark begins with that of UTF-16.
             (b"\xFF\xFE\0\0i\0\0\0", None),
+            (b"\xFF\xFE\0\0i\0\0\0", Some("utf-16le")),
+            (b"\xFF\xFE\0\0i\0\0\0", Some("utf-8")),
+            (b"i\0d\0", Some("cp1252")),
         ] {
             let error = read(bytes, encoding).expect_err("it has a NUL");
             assert!(error.contains("--encoding utf-16le"), "{error}");
@@ -208,7 +229,17 @@ mod tests {
         let error = io::read_to_string(text(&b"\xC9\0b\0"[..], None)).expect_err("it has a NUL");
         assert!(error.to_string().contains("--encoding utf-16le"), "{error}");
         assert_eq!(read(b"a\0b", Some("utf-8")).as_deref(), Ok("a\0b"));
-        assert_eq!(read(b"\xE4\0", Some("cp1252")).as_deref(), Ok("ä\0"));
+    }
+
+    #[test]
+    fn later_nul_does_not_suggest_utf16() {
+        for (bytes, advice) in [
+            (&b"id\na\0b"[..], "add --encoding utf-8"),
+            (b"f\xFCr\na\0b", "--encoding windows-1252"),
+        ] {
+            let error = io::read_to_string(text(bytes, None)).expect_err("it is refused");
+            assert!(error.to_string().contains(advice), "{error}");
+        }
     }
 
     #[test]
