@@ -193,7 +193,7 @@ impl Checks {
         if let Some(leadership) = driver.leadership() {
             self.leads(node, leadership.term)?;
         }
-        let (commit, applied) = (driver.commit_index(), driver.applied_index());
+        let (commit, applied) = (driver.commit_index(), machine.applied_index());
         self.check_entries(node, commit, |index| driver.entry(index))?;
         self.commit_ids
             .check(commit, |index| driver.term_at(index))?;

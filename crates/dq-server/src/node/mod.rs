@@ -414,6 +414,11 @@ impl Replica {
         arrived.map(|(meta, _)| meta)
     }
 
+    /// Returns the index of the last entry that the databases include. It may be [ahead](Driver::apply_ahead) of the driver's.
+    pub fn applied_index(&self) -> u64 {
+        self.databases.applied
+    }
+
     /// Returns the databases by name, each in its committed version.
     pub fn databases(&self) -> impl Iterator<Item = (&Bytes, &Version)> {
         let databases = self.databases.by_name.iter();
