@@ -4,7 +4,7 @@
 
 use std::collections::HashMap;
 use std::net::IpAddr;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use dq_client::internals::batch::{self, Encoded};
@@ -55,6 +55,10 @@ pub(super) struct Sessions {
     /// and neither can a follower of C dqlite.
     is_current: AtomicBool,
     is_probing: AtomicBool,
+    /// The number of queries that accept stale data and were answered by the leader, because this node could not.
+    forwarded: AtomicU64,
+    /// How many of those this node is known to have caught up with.
+    caught_up: AtomicU64,
 }
 
 #[derive(Debug)]
@@ -92,6 +96,8 @@ impl Sessions {
             repeats: FairSemaphore::new(REPEATS_MAX),
             is_current: AtomicBool::new(false),
             is_probing: AtomicBool::new(false),
+            forwarded: AtomicU64::new(0),
+            caught_up: AtomicU64::new(0),
         })
     }
 
@@ -128,7 +134,12 @@ impl Sessions {
         let (database, max_age_ms) = (self.database(access), options.max_age_ms);
         let (mut disconnects, mut turn) = (0, None);
         if batch.read_only && (max_age_ms > 0 || self.is_current(&database)) {
-            match self.run_locally(&database, &batch).await {
+            let result = if max_age_ms > 0 {
+                self.run_stale(&database, &batch).await
+            } else {
+                self.run_locally(&database, &batch).await
+            };
+            match result {
                 Err(error) if max_age_ms > 0 && error.message() == NO_LEADER => {
                     let message = "stale read: this node has no leader to confirm its data";
                     return Err(Error::new(ErrorKind::NoLeader, message));
@@ -158,7 +169,12 @@ impl Sessions {
                     }
                     tokio::time::sleep(pause).await;
                 }
-                done => return done,
+                done => {
+                    if batch.read_only && max_age_ms > 0 {
+                        self.forwarded.fetch_add(1, Ordering::SeqCst);
+                    }
+                    return done;
+                }
             }
         }
     }
@@ -170,6 +186,27 @@ impl Sessions {
     pub(super) async fn run_here(&self, access: &Access, batch: Encoded) -> Result<Vec<u8>> {
         let database = self.database(access);
         self.run_locally(&database, &Arc::new(batch)).await
+    }
+
+    /// Runs a query that accepts stale data, but none that is older than what the leader has answered in this node's place.
+    async fn run_stale(&self, database: &Database, batch: &Arc<Encoded>) -> Result<Vec<u8>> {
+        let forwarded = self.forwarded.load(Ordering::SeqCst);
+        if self.caught_up.load(Ordering::SeqCst) < forwarded {
+            // A spare refuses the query at once, but a confirmation only after seconds.
+            self.run_locally(database, batch).await?;
+            self.confirm(database).await?;
+            self.caught_up.fetch_max(forwarded, Ordering::SeqCst);
+        }
+        self.run_locally(database, batch).await
+    }
+
+    /// Waits until this node has all acknowledged writes.
+    async fn confirm(&self, database: &Database) -> Result<()> {
+        let empty = Arc::new(Encoded {
+            body: Options::default().begin(),
+            read_only: true,
+        });
+        self.run_locally(database, &empty).await.map(drop)
     }
 
     async fn run_locally(&self, database: &Database, batch: &Arc<Encoded>) -> Result<Vec<u8>> {
@@ -184,11 +221,7 @@ impl Sessions {
         if !is_current && !self.is_probing.swap(true, Ordering::Relaxed) {
             let (sessions, database) = (self.clone(), database.clone());
             tokio::spawn(async move {
-                let empty = Arc::new(Encoded {
-                    body: Options::default().begin(),
-                    read_only: true,
-                });
-                let is_current = sessions.run_locally(&database, &empty).await.is_ok();
+                let is_current = sessions.confirm(&database).await.is_ok();
                 sessions.is_current.store(is_current, Ordering::Relaxed);
                 sessions.is_probing.store(false, Ordering::Relaxed);
             });

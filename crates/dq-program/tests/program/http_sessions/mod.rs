@@ -553,6 +553,28 @@ fn level_none_waits_for_the_replay_or_fails() {
 }
 
 #[test]
+fn level_none_catches_up_with_what_the_leader_has_answered() {
+    let (leader, _) = start(1);
+    let (node, http) = start_with(Options::quick(2).with(&["--join", leader.address()]));
+    let mut leader = [leader];
+    pool(&leader, "app").run("CREATE TABLE t AS SELECT 42");
+    let read = || get(&http, "/db/query?db=app&level=none&q=SELECT+*+FROM+t");
+    assert_contains!(read().body, "[[42]]");
+    let role = dq_wire::Role::Standby;
+    cluster(&leader).assign(node.id(), role).unwrap();
+    let is_current = || get(&http, "/readyz?sync").status == 200;
+    wait_for(TIMEOUT, "the node has the data", is_current);
+
+    testutil::kill_all(&mut leader);
+    assert_eq!(read().status, 503, "its copy might be older");
+    testutil::start_all(&mut leader);
+    wait_for(TIMEOUT, "the node has a leader", is_current);
+    assert_contains!(read().body, "[[42]]");
+    testutil::kill_all(&mut leader);
+    assert_contains!(read().body, "[[42]]");
+}
+
+#[test]
 fn freshness_without_a_leader_is_a_stale_read() {
     let (mut servers, http) = start_three();
     let query = |age: &str| {
