@@ -64,9 +64,8 @@ impl Shared {
             id,
             wait,
             at,
-            // With a shorter one, a local read could fail for want of a leader.
             timeout: if wait == Wait::Replay {
-                timeout.max(TIMEOUT)
+                replay_timeout(timeout)
             } else {
                 timeout
             },
@@ -74,6 +73,19 @@ impl Shared {
             has_ended: false,
         }))
     }
+}
+
+/// Returns how long a local read waits after a restart. A reader's own timeout may be too short for an election.
+pub(super) fn replay_timeout(timeout: Duration) -> Duration {
+    timeout.max(TIMEOUT)
+}
+
+/// Returns the error of a local read that has waited so long in vain.
+pub(super) fn not_replayed(timeout: Duration) -> Error {
+    let message = format!(
+        "this node has restarted, and has not caught up with a leader within {timeout:?}: wait until it is ready, which takes a running majority, or read on another node"
+    );
+    Error::new(ErrorKind::NoLeader, message)
 }
 
 /// A read that the event loop holds. Dropping it ends the wait.
@@ -109,9 +121,7 @@ impl Request<'_> {
                 ));
             }
             Err(RecvTimeoutError::Disconnected) => return Err(self.shared.stopped()),
-            _ if self.wait == Wait::Replay => format!(
-                "this node has restarted, and has not caught up with a leader within {timeout:?}: check that a majority is running, or read on another node"
-            ),
+            _ if self.wait == Wait::Replay => return Err(not_replayed(timeout)),
             Err(RecvTimeoutError::Timeout) if self.shared.is_spare() => {
                 "this node is a spare, and receives no data unless it is promoted: if the cluster has all its voters and \
                  standbys, allow more standbys with NodeBuilder::roles on every node"

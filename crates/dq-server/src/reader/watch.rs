@@ -27,7 +27,7 @@ use super::long_run::LongRun;
 use super::mail::ReaderMail;
 use super::result_hash::ResultHash;
 use super::shared::FreshnessCheck;
-use super::{Outcome, Reader, Take};
+use super::{Outcome, Reader, Take, wait};
 use crate::freshness::{Need, Supply, Verdict};
 use crate::io::sys::clock::{now_micros, thread_cpu_micros};
 
@@ -88,6 +88,8 @@ pub struct Watch {
     /// The rows have been confirmed since the watch was created or last failed.
     is_confirmed: bool,
     check: Option<FreshnessCheck>,
+    /// When the wait for a restarted node's replay fails, in microseconds.
+    replay_due_at: Option<u64>,
     #[cfg(feature = "tokio")]
     long_run: Option<LongRun>,
 }
@@ -155,6 +157,7 @@ impl Watch {
             age: age.map(micros),
             is_confirmed: false,
             check: None,
+            replay_due_at: None,
             #[cfg(feature = "tokio")]
             long_run: None,
         })
@@ -327,8 +330,16 @@ impl Watch {
         let age = (self.age).or(is_left_behind.then_some(micros(CONFIRM)));
         if age.is_none() {
             if shared.admit(Need::Any) != Verdict::Now {
-                return Ok(Next::Wait(u64::MAX));
+                let timeout = wait::replay_timeout(self.reader.timeout);
+                let until = now.saturating_add(micros(timeout));
+                let until = *self.replay_due_at.get_or_insert(until);
+                if now < until {
+                    return Ok(Next::Wait(until));
+                }
+                self.replay_due_at = None;
+                return Err(wait::not_replayed(timeout));
             }
+            self.replay_due_at = None;
             (self.check, self.is_confirmed) = (None, true);
         }
         if let Some(age) = age {

@@ -68,9 +68,15 @@ fn restart_takes_no_read_back_in_time() {
     (0..2).for_each(|index| cluster.kill(index).unwrap());
     let node = restart();
     let reader = node.reader("d").unwrap().local().timeout(BRIEFLY);
-    let error = reader.query_one::<i64>(READ, ()).unwrap_err();
-    assert_eq!(error.kind(), ErrorKind::NoLeader, "{error}");
-    assert!(error.message().contains("has restarted"), "{error}");
+    let mut watch = reader.watch(READ, ()).unwrap();
+    assert_eq!(watch.wait::<i64>(BRIEFLY).unwrap(), None);
+    for error in [
+        reader.query_one::<i64>(READ, ()).unwrap_err(),
+        watch.wait::<i64>(TIMEOUT).unwrap_err(),
+    ] {
+        assert_eq!(error.kind(), ErrorKind::NoLeader, "{error}");
+        assert!(error.message().contains("has restarted"), "{error}");
+    }
     cluster.restart(0).unwrap();
     node.wait_ready(TIMEOUT).unwrap();
     cluster.kill(0).unwrap();
@@ -79,6 +85,7 @@ fn restart_takes_no_read_back_in_time() {
         7,
         "it needs no leader again"
     );
+    assert_eq!(watch.wait::<i64>(TIMEOUT).unwrap(), Some(vec![7]));
 }
 
 #[test]
