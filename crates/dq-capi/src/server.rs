@@ -330,7 +330,7 @@ fn refresh(
     let known = store.get().map_err(client::Error::Store)?;
     let contacts: Vec<String> = known.into_iter().map(|member| member.address).collect();
     let members = fetch(dialer, info, &contacts, add)?;
-    let may_write = dq_os::lock(&may_write);
+    let may_write = dq_os::lock(may_write);
     if *may_write {
         store.set(&members).map_err(client::Error::Store)?;
     }

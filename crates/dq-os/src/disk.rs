@@ -30,8 +30,11 @@ impl Space {
         Ok(Space::new(&fstatvfs(file)?))
     }
 
+    #[allow(
+        clippy::unnecessary_cast,
+        reason = "the types of the counts vary between platforms"
+    )]
     fn new(found: &Statvfs) -> Space {
-        // The types of the counts vary between platforms.
         let bytes = |blocks| (found.fragment_size() as u64).saturating_mul(blocks);
         Space {
             size: bytes(found.blocks() as u64),

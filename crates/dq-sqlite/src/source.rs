@@ -244,7 +244,7 @@ impl Source for NodeSource {
                 self.pin_granted(version)
             }
             Grant::Remote(session, version, history) => {
-                (self.leader, self.is_remote) = (Some(session), true);
+                (self.leader, self.is_remote) = (Some(*session), true);
                 self.local.follow(version);
                 // The grant only relates the version to this node's, which may be older than the leader remembers.
                 if history.is_none() && self.last_remote.is_some() {

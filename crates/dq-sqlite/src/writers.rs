@@ -76,7 +76,7 @@ pub(crate) enum Grant {
     Turn(Version),
     /// For itself, on a version that this process lacks, and that the session has pinned. Its history is known if it
     /// descends from a local one.
-    Remote(PageSession, VersionId, Option<u64>),
+    Remote(Box<PageSession>, VersionId, Option<u64>),
 }
 
 /// How a writer has left its turn.
@@ -287,7 +287,10 @@ impl Writers {
             Some(head) => (Grant::Turn(head.clone()), Some((link, head, is_confirmed))),
             None => {
                 let history = update.changes.as_ref().map(|_| link.named.history);
-                (Grant::Remote(link.session, update.version, history), None)
+                (
+                    Grant::Remote(Box::new(link.session), update.version, history),
+                    None,
+                )
             }
         };
         self.state().turns.end_request(id, Instant::now(), turn);

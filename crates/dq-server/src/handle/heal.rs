@@ -111,7 +111,7 @@ impl Patient {
             Some(Fault::Recover(RecoverError::Corrupt { suspect, .. })) => RecoverError::Corrupt {
                 file,
                 detail,
-                suspect: suspect.clone(),
+                suspect: *suspect,
             }
             .into(),
             Some(Fault::Recover(_)) => {
