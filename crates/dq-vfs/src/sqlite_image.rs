@@ -2,6 +2,7 @@
 
 use std::fs::File;
 use std::io;
+use std::io::ErrorKind::{InvalidFilename, NotFound};
 use std::path::Path;
 
 use dq_os::file::with_suffix;
@@ -13,12 +14,13 @@ use crate::{Error, PAGE_SIZE};
 /// Copies a database with its WAL or journal, so that SQLite can recover the copy and leave the original alone.
 pub fn copy_with_journals(from: &Path, to: &Path) -> io::Result<()> {
     for suffix in ["", "-wal", "-journal"] {
-        let part = with_suffix(from, suffix);
-        if part.try_exists()? {
-            // `fs::copy` would keep a read-only file read-only.
-            let mut copy = File::create_new(with_suffix(to, suffix))?;
-            io::copy(&mut File::open(part)?, &mut copy)?;
-        }
+        let mut part = match File::open(with_suffix(from, suffix)) {
+            // The suffix may make the name too long for any file.
+            Err(error) if matches!(error.kind(), NotFound | InvalidFilename) => continue,
+            opened => opened?,
+        };
+        // `fs::copy` would keep a read-only file read-only.
+        io::copy(&mut part, &mut File::create_new(with_suffix(to, suffix))?)?;
     }
     Ok(())
 }
