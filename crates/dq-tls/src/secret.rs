@@ -198,7 +198,8 @@ impl Content {
 /// Explains why a secret's file cannot be read.
 fn unreadable(path: &Path, error: &io::Error) -> TlsError {
     // A message must not repeat a secret.
-    if Secret::parse(&path.to_string_lossy(), path).is_ok() {
+    let given = path.file_name().unwrap_or_default().to_string_lossy();
+    if Secret::parse(&given, path).is_ok() {
         return TlsError(
             "a secret was given in place of its file's name: put it into DQ_SECRET".to_owned(),
         );
