@@ -362,7 +362,11 @@ fn dump_is_indexed_with_the_functions_of_the_node() {
                 "http" => post(&http, "/db/load?db=app", dump).body,
                 _ => command.arg(path("app")).outcome().1,
             };
-            if *dump == conflict {
+            if way.starts_with("sql") && *dump != plain {
+                // The other dumps have a virtual table.
+                assert_contains!(said, "dq-server import");
+                assert_eq!(app.number("SELECT count(*) FROM sqlite_schema"), 0);
+            } else if *dump == conflict {
                 assert_contains!(said, "UNIQUE", "nothing was loaded");
                 assert_eq!(
                     app.number("SELECT count(*) FROM sqlite_schema"),
