@@ -188,13 +188,22 @@ impl Sessions {
         self.run_locally(&database, &Arc::new(batch)).await
     }
 
-    /// Runs a query that accepts stale data, but none that is older than what the leader has answered in this node's place.
+    /// Runs a query that accepts stale data. While there is a leader, the data is no older than what that has answered in this
+    /// node's place.
     async fn run_stale(&self, database: &Database, batch: &Arc<Encoded>) -> Result<Vec<u8>> {
         let forwarded = self.forwarded.load(Ordering::SeqCst);
         if self.caught_up.load(Ordering::SeqCst) < forwarded {
             // A spare refuses the query at once, but a confirmation only after seconds.
-            self.run_locally(database, batch).await?;
-            self.confirm(database).await?;
+            let unconfirmed = self.run_locally(database, batch).await?;
+            let confirmed = match self.confirm(database).await {
+                // The leader may have been lost during the wait.
+                Err(_) => self.confirm(database).await,
+                confirmed => confirmed,
+            };
+            match confirmed {
+                Err(error) if error.message() == NO_LEADER => return Ok(unconfirmed),
+                confirmed => confirmed?,
+            }
             self.caught_up.fetch_max(forwarded, Ordering::SeqCst);
         }
         self.run_locally(database, batch).await

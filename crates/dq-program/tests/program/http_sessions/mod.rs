@@ -556,22 +556,24 @@ fn level_none_waits_for_the_replay_or_fails() {
 fn level_none_catches_up_with_what_the_leader_has_answered() {
     let (leader, _) = start(1);
     let (node, http) = start_with(Options::quick(2).with(&["--join", leader.address()]));
-    let mut leader = [leader];
-    pool(&leader, "app").run("CREATE TABLE t AS SELECT 42");
-    let read = || get(&http, "/db/query?db=app&level=none&q=SELECT+*+FROM+t");
-    assert_contains!(read().body, "[[42]]");
+    pool([&leader], "app").run("CREATE TABLE t AS SELECT 42");
+    let read = || get(&http, "/db/query?db=app&level=none&q=SELECT+*+FROM+t").body;
+    assert_contains!(read(), "[[42]]");
     let role = dq_wire::Role::Standby;
-    cluster(&leader).assign(node.id(), role).unwrap();
+    cluster([&leader]).assign(node.id(), role).unwrap();
     let is_current = || get(&http, "/readyz?sync").status == 200;
     wait_for(TIMEOUT, "the node has the data", is_current);
 
-    testutil::kill_all(&mut leader);
-    assert_eq!(read().status, 503, "its copy might be older");
-    testutil::start_all(&mut leader);
-    wait_for(TIMEOUT, "the node has a leader", is_current);
-    assert_contains!(read().body, "[[42]]");
-    testutil::kill_all(&mut leader);
-    assert_contains!(read().body, "[[42]]");
+    let batches = || {
+        let samples = dq_blackbox::metrics::parse(&get(&http, "/metrics").body);
+        samples[r#"dq_requests_total{type="batch"}"#]
+    };
+    // The first read is followed by a confirmation, and then repeated.
+    for expected in [3.0, 1.0, 1.0] {
+        let before = batches();
+        assert_contains!(read(), "[[42]]");
+        assert_eq!(batches() - before, expected);
+    }
 }
 
 #[test]
