@@ -97,7 +97,9 @@ impl Replica {
             return self.refuse_with(conn, self.referral());
         }
         let needs_index = verdict == Verdict::After(Wait::Confirmation);
-        if needs_index && self.raft.driver.leader_id() == 0 {
+        // A standby never stands for election, so it keeps the id of a leader that has gone.
+        let is_led = self.is_serving() || self.raft.members.waiting.hears_leader();
+        if needs_index && (self.raft.driver.leader_id() == 0 || !is_led) {
             return self.refuse(conn, NOT_LEADER.code, NO_LEADER);
         }
         conn.has_short_idle_timeout |= options.short_idle_timeout;
