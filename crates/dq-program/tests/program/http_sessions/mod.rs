@@ -566,7 +566,7 @@ fn level_none_catches_up_with_what_the_leader_has_answered() {
 
     let batches = || {
         let samples = dq_blackbox::metrics::parse(&get(&http, "/metrics").body);
-        samples[r#"dq_requests_total{type="batch"}"#]
+        samples[r#"dq_requests_total{type="query_sql"}"#]
     };
     // The first read is followed by a confirmation, and then repeated.
     for expected in [3.0, 1.0, 1.0] {
