@@ -1,11 +1,11 @@
 //! Decoded messages between Raft peers.
 //!
-//! These are the six messages of dqlite's peer protocol; their encoding is in `dq-wire`. A message only names a
+//! These are the six messages of dqlite's peer protocol, and one of dq's own; their encoding is in `dq-wire`. A message only names a
 //! snapshot. The I/O layer streams the snapshot's data to and from files.
 
 use bytes::Bytes;
 use dq_wire::EntryHeader;
-use dq_wire::raft_rpc;
+use dq_wire::raft_rpc::{self, ReadLease};
 
 use crate::log::cache::EntryId;
 use crate::types::{LogEntry, Payload, SnapshotMeta};
@@ -51,6 +51,8 @@ pub enum Message {
         /// Its term.
         last_term: u64,
     },
+    /// Type 7, which only dq nodes know.
+    ReadLease(ReadLease),
 }
 
 /// Entries from a leader, or a heartbeat if there are none.
@@ -145,6 +147,8 @@ pub struct Features {
     pub failure_detector: bool,
     /// It has lost its log, and does not vote until it has caught up.
     pub no_vote: bool,
+    /// It serves reads, and wants a lease for them.
+    pub wants_lease: bool,
 }
 
 impl Features {
@@ -165,6 +169,10 @@ impl Features {
                 raft_rpc::AppendEntriesResult::FEATURE_FAILURE_DETECTOR,
             )
             | bit(self.no_vote, raft_rpc::AppendEntriesResult::FEATURE_NO_VOTE)
+            | bit(
+                self.wants_lease,
+                raft_rpc::AppendEntriesResult::FEATURE_WANTS_LEASE,
+            )
     }
 
     fn from_bits(bits: u64) -> Features {
@@ -175,6 +183,7 @@ impl Features {
             disk_full: bits & raft_rpc::AppendEntriesResult::FEATURE_DISK_FULL != 0,
             failure_detector: bits & raft_rpc::AppendEntriesResult::FEATURE_FAILURE_DETECTOR != 0,
             no_vote: bits & raft_rpc::AppendEntriesResult::FEATURE_NO_VOTE != 0,
+            wants_lease: bits & raft_rpc::AppendEntriesResult::FEATURE_WANTS_LEASE != 0,
         }
     }
 }
@@ -218,15 +227,17 @@ impl Message {
             Message::AppendEntriesResult(m) => m.term,
             Message::RequestVote(m) => m.term,
             Message::RequestVoteResult(m) => m.term,
+            Message::ReadLease(m) => m.term,
             Message::InstallSnapshot { term, .. } | Message::TimeoutNow { term, .. } => *term,
         }
     }
 
-    /// Returns whether the preamble carries a sequence number, which not all nodes can read.
+    /// Returns whether the preamble has a sequence number or a type that not all nodes can read.
     pub fn is_numbered(&self) -> bool {
         match self {
             Message::AppendEntries(m) => m.stamp != HeartbeatSeq::default(),
             Message::AppendEntriesResult(m) => m.echo.is_some_and(|echo| echo.seq > 0),
+            Message::ReadLease(_) => true,
             _ => false,
         }
     }
@@ -299,6 +310,7 @@ impl Message {
                 last_log_index: *last_index,
                 last_log_term: *last_term,
             }),
+            Message::ReadLease(m) => raft_rpc::Message::ReadLease(*m),
         };
         (header, seq)
     }
@@ -386,6 +398,7 @@ impl Message {
                 last_index: m.last_log_index,
                 last_term: m.last_log_term,
             },
+            raft_rpc::Message::ReadLease(m) => Message::ReadLease(m),
         })
     }
 }

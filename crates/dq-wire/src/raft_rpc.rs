@@ -19,6 +19,7 @@
 //! | 4 | RequestVoteResult | term, granted, flags |
 //! | 5 | InstallSnapshot | term, last index, last term, configuration index, configuration size, configuration, data size |
 //! | 6 | TimeoutNow | term, last index, last term |
+//! | 7 | ReadLease (dq only) | term, run, clock, echoed run, echoed clock, index, time |
 //!
 //! Old versions of C dqlite omit the last word of types 2, 3 and 4, and may omit the unused word of type 1. We always write the
 //! long forms. Extra bytes in a header are accepted, since later versions may add fields.
@@ -71,6 +72,8 @@ pub enum MessageKind {
     InstallSnapshot = 5,
     /// [`Message::TimeoutNow`].
     TimeoutNow = 6,
+    /// [`Message::ReadLease`].
+    ReadLease = 7,
 }
 
 impl MessageKind {
@@ -82,6 +85,7 @@ impl MessageKind {
             4 => MessageKind::RequestVoteResult,
             5 => MessageKind::InstallSnapshot,
             6 => MessageKind::TimeoutNow,
+            7 => MessageKind::ReadLease,
             _ => return None,
         })
     }
@@ -151,6 +155,8 @@ pub enum Message {
     InstallSnapshot(InstallSnapshot),
     /// A request to start an election immediately.
     TimeoutNow(TimeoutNow),
+    /// A grant of a read lease, or the receipt of a member that wants one.
+    ReadLease(ReadLease),
 }
 
 /// From a leader: entries to append, or none (a heartbeat).
@@ -202,6 +208,9 @@ impl AppendEntriesResult {
 
     /// Feature bit: the sender does not vote until it has caught up, because it has lost its log.
     pub const FEATURE_NO_VOTE: u64 = 1 << 57;
+
+    /// Feature bit: the sender serves reads and wants a lease, so it may be sent [`ReadLease`].
+    pub const FEATURE_WANTS_LEASE: u64 = 1 << 56;
 }
 
 /// From a candidate: a request for a vote.
@@ -260,6 +269,31 @@ pub struct TimeoutNow {
     pub last_log_index: u64,
     /// Term of that entry.
     pub last_log_term: u64,
+}
+
+/// A reading of the clock of one process.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Moment {
+    /// A random number that identifies the process.
+    pub run: u64,
+    /// Its clock, in milliseconds.
+    pub ms: u64,
+}
+
+/// From a leader, a *grant* of a read lease. From a follower, a *receipt* for entries, which also asks for a lease.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct ReadLease {
+    /// The sender's term.
+    pub term: u64,
+    /// When it was sent.
+    pub sent: Moment,
+    /// When the receiver sent the latest such message that the sender has, or zeros.
+    pub echo: Moment,
+    /// In a grant, the index that the holder must have received before it reads. In a receipt, the last one that it has received.
+    pub index: u64,
+    /// In a grant, the time on the holder's clock at which it must stop reading, or 0 to recall its lease. In a receipt, the time up
+    /// to which it has withdrawn its requests: it uses no grant that echoes that time or an earlier one.
+    pub time: u64,
 }
 
 /// The message exceeds the size limits. It must not be sent, because the peer would close the connection on every
@@ -350,6 +384,19 @@ impl Message {
                 last_log_index: r.u64()?,
                 last_log_term: r.u64()?,
             }),
+            MessageKind::ReadLease => {
+                let mut moment = || {
+                    let (run, ms) = (r.u64()?, r.u64()?);
+                    Ok(Moment { run, ms })
+                };
+                Message::ReadLease(ReadLease {
+                    term,
+                    sent: moment()?,
+                    echo: moment()?,
+                    index: r.u64()?,
+                    time: r.u64()?,
+                })
+            }
         };
         if message.payload_size() > message.payload_size_max() {
             return Err(r.malformed("payload size", 0));
@@ -366,6 +413,7 @@ impl Message {
             Message::RequestVoteResult(_) => MessageKind::RequestVoteResult,
             Message::InstallSnapshot(_) => MessageKind::InstallSnapshot,
             Message::TimeoutNow(_) => MessageKind::TimeoutNow,
+            Message::ReadLease(_) => MessageKind::ReadLease,
         }
     }
 
@@ -378,6 +426,7 @@ impl Message {
             Message::RequestVoteResult(m) => m.term,
             Message::InstallSnapshot(m) => m.term,
             Message::TimeoutNow(m) => m.term,
+            Message::ReadLease(m) => m.term,
         }
     }
 
@@ -456,6 +505,10 @@ impl Message {
             }
             Message::TimeoutNow(m) => {
                 put_words(out, &[m.term, m.last_log_index, m.last_log_term]);
+            }
+            Message::ReadLease(m) => {
+                put_words(out, &[m.term, m.sent.run, m.sent.ms]);
+                put_words(out, &[m.echo.run, m.echo.ms, m.index, m.time]);
             }
         }
         let size = (out.len() - start - Preamble::SIZE) as u64;

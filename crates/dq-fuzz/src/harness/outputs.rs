@@ -172,6 +172,7 @@ impl Harness {
             Message::RequestVoteResult(_) => "sent: vote refused",
             Message::InstallSnapshot { .. } => "sent: snapshot",
             Message::TimeoutNow { .. } => "sent: TimeoutNow",
+            Message::ReadLease(_) => "sent: read lease",
         });
         if self.machine.driver().role() == RaftRole::Leader {
             self.coverage.note("led others");

@@ -102,6 +102,7 @@ impl Harness {
             }),
             Message::AppendEntriesResult(_)
             | Message::RequestVoteResult(_)
+            | Message::ReadLease(_)
             | Message::TimeoutNow { .. } => return true,
         };
         self.send_from_peer(peer, &reply);

@@ -7,6 +7,7 @@ use dq_raft::{
     RequestVoteResult, SnapshotMeta, testutil,
 };
 use dq_wire::BARRIER_PAYLOAD;
+use dq_wire::raft_rpc::{Moment, ReadLease};
 
 use super::{data, number};
 use crate::harness::{Harness, echo};
@@ -86,6 +87,19 @@ pub(super) fn message(
             pre_vote: *u.choose(&[None, Some(true), Some(false)])?,
             own_term: u.arbitrary()?,
         }),
+        7 if u.ratio(1, 3)? => {
+            let mut moment = || -> Result<Moment> {
+                let (run, ms) = (number(u)?, number(u)?);
+                Ok(Moment { run, ms })
+            };
+            Message::ReadLease(ReadLease {
+                term,
+                sent: moment()?,
+                echo: moment()?,
+                index,
+                time: number(u)?,
+            })
+        }
         7 => Message::TimeoutNow {
             term,
             last_index: index,

@@ -283,6 +283,7 @@ impl CNode {
                 last_index,
                 last_term,
             } => self.timeout_now_received(from.id, term, (last_index, last_term)),
+            Message::ReadLease(_) => panic!("C dqlite can crash on a type that it does not know"),
         }
     }
 

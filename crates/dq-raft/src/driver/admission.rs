@@ -77,7 +77,9 @@ impl Driver {
         }
         let led = self.raw.raft.leader_id != from && self.hears_leader();
         match message {
-            Message::AppendEntriesResult(_) | Message::RequestVoteResult(_) => false,
+            Message::AppendEntriesResult(_)
+            | Message::RequestVoteResult(_)
+            | Message::ReadLease(_) => false,
             Message::RequestVote(_) | Message::TimeoutNow { .. } => !led,
             Message::AppendEntries(_) | Message::InstallSnapshot { .. } => {
                 !led || self.is_sole_voter()

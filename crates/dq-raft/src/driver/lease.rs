@@ -7,6 +7,8 @@
 //!            the lease expires here at s + 0.9 L, before it does there
 //! ```
 //!
+//! The leader passes parts of its lease on to the members that read: see [`read_lease`](super::read_lease).
+//!
 //! This relies on clocks: a machine that is suspended with its clock frozen may serve stale reads for the rest of a
 //! lease.
 //!
@@ -25,6 +27,7 @@ use std::collections::BTreeMap;
 
 use super::failure_detector::SILENCE_MS_MIN;
 use super::read_index::ReadMode;
+use super::read_lease::LEASE_MS_MAX;
 use super::{Driver, Options};
 use crate::message::{AppendEntries, AppendEntriesResult, HeartbeatAck, Message};
 
@@ -55,6 +58,8 @@ impl ReadOptions {
 pub(super) struct Held {
     /// When each follower's lease expires, in ms.
     expiry: BTreeMap<u64, u64>,
+    /// The same without an allowance for clock drift, which the margin of a read lease includes.
+    promised: BTreeMap<u64, u64>,
     /// Whether the leases are released for the rest of the term.
     pub(super) released: bool,
 }
@@ -85,6 +90,7 @@ impl Held {
     /// Keeps only the leases of these followers.
     pub(super) fn retain(&mut self, keep: impl Fn(&u64) -> bool) {
         self.expiry.retain(|id, _| keep(id));
+        self.promised.retain(|id, _| keep(id));
     }
 
     fn runs_beyond(&self, id: u64, time: u64) -> bool {
@@ -97,6 +103,11 @@ impl Driver {
     pub fn with_reads(mut self, options: ReadOptions) -> Driver {
         self.lease.options = options;
         self
+    }
+
+    /// Returns how reads are served.
+    pub fn read_mode(&self) -> ReadMode {
+        self.lease.options.mode
     }
 
     /// Makes this node grant leases even if it does not rely on them as a leader, for leaders that do.
@@ -121,7 +132,7 @@ impl Driver {
         if options.mode == ReadMode::Leader || self.majority(|_| false) {
             return u64::MAX;
         }
-        if options.mode != ReadMode::Lease || held.released {
+        if !self.relies_on_leases() {
             return 0;
         }
         let expiries = held.expiry.values().copied();
@@ -133,15 +144,19 @@ impl Driver {
     /// Returns whether a quorum's leases extend beyond this time.
     pub(super) fn has_lease_beyond(&self, time: u64) -> bool {
         let held = &self.lease.held;
-        self.lease.options.mode == ReadMode::Lease
-            && !held.released
-            && self.majority(|id| held.runs_beyond(id, time))
+        self.relies_on_leases() && self.majority(|id| held.runs_beyond(id, time))
+    }
+
+    /// Returns whether this leader serves reads under its leases. With a clock that stops it still grants some, since that only
+    /// makes those longer.
+    fn relies_on_leases(&self) -> bool {
+        let Lease { options, held, .. } = &self.lease;
+        options.mode == ReadMode::Lease && !held.released && !self.has_clock_stopped()
     }
 
     /// Returns whether this leader uses leases, and has to renew them to hold them beyond this time.
     pub(super) fn needs_lease_beyond(&self, time: u64) -> bool {
-        let Lease { options, held, .. } = &self.lease;
-        options.mode == ReadMode::Lease && !held.released && !self.has_lease_beyond(time)
+        self.relies_on_leases() && !self.has_lease_beyond(time)
     }
 
     /// Records a lease that a follower granted when acknowledging a heartbeat sent at `sent`.
@@ -151,7 +166,32 @@ impl Driver {
             let until = sent + u64::from(lease_ms) * 9 / 10;
             let expiry = self.lease.held.expiry.entry(from).or_default();
             *expiry = (*expiry).max(until);
+            let promised = self.lease.held.promised.entry(from).or_default();
+            *promised = (*promised).max(sent + u64::from(lease_ms).min(LEASE_MS_MAX));
         }
+    }
+
+    /// Returns the time until which no other leader can be elected, provided that this node does not vote either.
+    pub(super) fn promised_until(&self) -> u64 {
+        let held = &self.lease.held;
+        let by_quorum = |until: &u64| self.majority(|id| held.promised.get(&id) >= Some(until));
+        let ends = held.promised.values().copied().chain([u64::MAX]);
+        let end = ends.filter(by_quorum).max().filter(|_| !held.released);
+        end.unwrap_or(0)
+    }
+
+    /// Returns whether this node would keep a promise of this length even after a crash. If not, it has the bound raised.
+    pub(super) fn can_promise(&mut self, length: u64) -> bool {
+        let can = length <= self.lease.options.lease_bound_ms;
+        if !can {
+            self.lease.granted.wanted = self.lease_ms();
+        }
+        can
+    }
+
+    /// Keeps this node from voting and campaigning before this time.
+    pub(super) fn promise_until(&mut self, time: u64) {
+        self.lease.granted.until = self.lease.granted.until.max(time);
     }
 
     /// Releases all leases for the rest of the term. If any follower has to be told, returns the last sequence number
@@ -176,7 +216,7 @@ impl Driver {
     /// Returns when the lease granted by this node expires, in ms. A clean shutdown keeps the directory locked until
     /// then, because another implementation started on it would not know about the lease.
     pub fn granted_until(&self) -> u64 {
-        self.lease.granted.until
+        self.lease.granted.until.max(self.read_leases_end())
     }
 
     /// Grants a lease for an append that has been stepped but not yet drained. Acknowledges it immediately if the
@@ -225,7 +265,7 @@ impl Driver {
 
     /// Returns the length of the leases that this node grants. A lease delays an election, so it is no longer than the
     /// silence that the failure detector waits for anyway.
-    fn lease_ms(&self) -> u64 {
+    pub(super) fn lease_ms(&self) -> u64 {
         let longest = ReadOptions::lease_ms(&self.options);
         match self.lease.options.mode == ReadMode::Lease || self.lease.always_grants {
             true if self.detector.is_enabled => longest.min(SILENCE_MS_MIN),
@@ -280,7 +320,7 @@ impl Driver {
 
     /// Returns a new maximum lease length for the caller to persist, if one is needed. It is raised before a longer
     /// lease can be granted, and lowered once the previous process's leases have expired. A sole voter that leads sets
-    /// it to 0, so that its next start does not wait.
+    /// it to 0, so that its next start does not wait, unless standbys read under its leases.
     ///
     /// Pass a lower value to [`Driver::set_lease_bound`] before writing it, and a higher one afterwards.
     pub fn lease_bound_wanted(&self) -> Option<u64> {
@@ -288,7 +328,7 @@ impl Driver {
             options, granted, ..
         } = &self.lease;
         let bound = options.lease_bound_ms;
-        if self.leadership.is_some() && self.is_sole_voter() {
+        if self.leadership.is_some() && self.is_sole_voter() && !self.is_asked_for_read_leases() {
             return (bound > 0).then_some(0);
         }
         if granted.wanted > bound {
@@ -312,7 +352,7 @@ impl Driver {
 
     /// Returns whether a granted lease forbids this node to vote or campaign.
     pub(super) fn is_bound_by_lease(&self) -> bool {
-        self.clock.now() < self.lease.granted.until
+        self.clock.now() < self.granted_until()
     }
 
     /// Ends the granted lease, because the leader has told this node to campaign.

@@ -49,6 +49,7 @@ mod log;
 mod log_catchup;
 mod lost_log;
 mod read_index;
+mod read_lease;
 mod ready;
 mod receive;
 mod snapshots;
@@ -241,6 +242,7 @@ pub struct Driver {
     transfer: Option<transfer::Transfer>,
     read_index: read_index::ReadIndex,
     lease: lease::Lease,
+    read_leases: read_lease::ReadLeases,
     next_token: u64,
 
     pending: VecDeque<Pending>,
@@ -389,8 +391,11 @@ impl Driver {
         id
     }
 
-    /// Makes one call into raft-rs, then pins the election timeout and detects leadership changes.
+    /// Makes one call into raft-rs, then pins the election timeout, detects leadership changes, and holds back a commit for which a
+    /// holder of a [read lease](read_lease) has sent no receipt.
     fn call<R>(&mut self, f: impl FnOnce(&mut RawNode<LogCache>) -> R) -> R {
+        let (committed, is_silent) = (self.commit_index(), self.may_hold_commit());
+        self.raw.raft.skip_bcast_commit(is_silent);
         let result = f(&mut self.raw);
         self.pin_timeout();
         let raft = &self.raw.raft;
@@ -400,6 +405,9 @@ impl Driver {
             .is_some_and(|leadership| !leads || leadership.term != term)
         {
             self.end_leadership();
+        }
+        if self.leadership.is_some() {
+            self.hold_commit(committed, is_silent);
         }
         if leads && self.leadership.is_none() && !self.failed {
             let leadership = Leadership {
@@ -432,6 +440,8 @@ impl Driver {
         );
         self.leadership_changes += 1;
         self.note_deposed();
+        let end = self.end_granting();
+        self.promise_until(end);
         self.peers.clear();
         self.reads.clear();
         self.raw.mut_store().set_send_floor(0);

@@ -53,8 +53,8 @@ pub enum ReadMode {
     /// A quorum confirms the leader after the read arrives. Linearizable, with no assumptions about clocks.
     #[default]
     Quorum,
-    /// Followers grant leases. Linearizable as long as clocks keep running while a machine is suspended, and their
-    /// rates differ by less than 10%.
+    /// The leader, and each member that serves reads, holds a lease and needs no round trip. Linearizable as long as clocks keep
+    /// running while a machine is paused, and their rates differ by less than 10%. A dead holder pauses writes for half a second.
     Lease,
     /// As in C dqlite, a node serves reads as long as it believes that it is the leader. Reads may be stale.
     Leader,
@@ -257,6 +257,7 @@ impl Driver {
 
     fn forget_implementation(&mut self, id: u64) {
         self.read_index.numbering.remove(&id);
+        self.forget_read_lease_peer(id);
         if let Some(peer) = self.peers.get_mut(&id) {
             peer.is_new = true;
         }

@@ -335,6 +335,8 @@ impl Driver {
 
     fn stamped(&mut self, to: u64, mut append: AppendEntries) -> Message {
         append.stamp = self.stamp(to);
+        // raft-rs may have put in a commit index that has been held back since.
+        append.leader_commit = append.leader_commit.min(self.commit_index());
         Message::AppendEntries(append)
     }
 
@@ -360,6 +362,7 @@ impl Driver {
                 disk_full: self.is_disk_full(),
                 failure_detector: self.detector.is_enabled,
                 no_vote: self.has_lost_log(),
+                wants_lease: self.wants_read_lease(),
             };
         }
         let response = matches!(

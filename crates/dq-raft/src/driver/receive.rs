@@ -87,6 +87,11 @@ impl Driver {
         ensure(from.id != 0 && from.id != self.options.id, "invalid sender")?;
         check(&message, from.id)?;
         self.advance_to(now_ms);
+        if let Message::ReadLease(message) = &message {
+            self.read_lease_received(from.id, message);
+            self.drain();
+            return Ok(());
+        }
         let Some(message) = self.admit(from.id, message) else {
             self.drain();
             return Ok(());
@@ -163,6 +168,8 @@ impl Driver {
             Message::RequestVote(request) => self.vote_requested(from.id, request),
             Message::RequestVoteResult(result) => self.vote_received(from.id, result),
             Message::InstallSnapshot { term, meta } => self.snapshot_received(from.id, term, meta),
+            // It has been handled before admission.
+            Message::ReadLease(_) => {}
             Message::TimeoutNow {
                 term,
                 last_index,
@@ -225,6 +232,7 @@ impl Driver {
         self.step(message);
         self.acknowledge_append(from, &append, matches);
         self.follow(from, &append);
+        self.report_received_entries();
         Ok(())
     }
 
@@ -410,7 +418,8 @@ fn check(message: &Message, from: u64) -> Result<(), ReceiveError> {
             }
         }
         // The indexes in responses are clamped where they are used.
-        Message::AppendEntriesResult(_) | Message::RequestVoteResult(_) => {}
+        Message::AppendEntriesResult(_) | Message::RequestVoteResult(_) | Message::ReadLease(_) => {
+        }
         Message::RequestVote(m) => {
             position(m.last_index, m.last_term, now)?;
             ensure(m.candidate == from, "a vote request for another node")?;

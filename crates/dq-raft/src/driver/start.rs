@@ -7,6 +7,7 @@ use dq_wire::EntryKind;
 use raft::eraftpb::HardState;
 use raft::{Config, RaftState, RawNode};
 
+use super::election::mix;
 use super::{
     Bounds, Driver, Options, decode_change, disk, lease, log, lost_log, read_index, time,
     voter_check,
@@ -99,6 +100,7 @@ impl Driver {
             transfer: None,
             read_index: read_index::ReadIndex::default(),
             lease: lease::Lease::default(),
+            read_leases: Default::default(),
             next_token: 1,
             pending: VecDeque::new(),
             next_persist: 1,
@@ -135,6 +137,7 @@ impl Driver {
     /// process have expired.
     pub fn start(&mut self, now_ms: u64) {
         self.clock.start(now_ms);
+        self.read_leases.run = mix(self.options.seed ^ now_ms).max(1);
         self.honor_previous_lease();
         self.finish_lost_log_catch_up();
         self.drain();

@@ -99,6 +99,7 @@ impl Driver {
             .min(self.transfer_deadline())
             .min(self.disk_deadline())
             .min(self.detector_deadline())
+            .min(self.read_lease_deadline())
     }
 
     /// Advances the timers. Call it at [`Driver::deadline`]; calling it early is harmless.
@@ -118,6 +119,7 @@ impl Driver {
         }
         self.clock.last_tick += due as u64 * self.clock.ticks.ms;
         self.run_detector();
+        self.renew_read_leases();
         self.expire_snapshots();
         self.transfer_if_disk_unhealthy();
         self.drain();

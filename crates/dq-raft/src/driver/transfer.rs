@@ -1,4 +1,5 @@
-//! Leadership transfer. The leader releases its leases, and then tells the target to campaign.
+//! Leadership transfer. The leader recalls the read leases that it has granted, releases its own leases, and then tells the target to
+//! campaign.
 
 use super::availability::Unavailable;
 use super::{ChangeError, Driver, Effect};
@@ -8,6 +9,8 @@ use crate::translate::PeerState;
 /// The leadership transfer in progress.
 #[derive(Clone, Copy)]
 pub(super) enum Transfer {
+    /// Members still hold read leases.
+    Recalling { target: u64 },
     /// The followers are being told that their leases are released.
     Releasing {
         target: u64,
@@ -29,14 +32,8 @@ impl Driver {
     pub fn transfer(&mut self, now_ms: u64, id: u64) -> Result<(), ChangeError> {
         self.advance_to(now_ms);
         let target = self.transfer_target(id)?;
-        let deadline = self.clock.now() + self.options.heartbeat_ms;
-        // If there is no follower to tell, proceed immediately.
-        let (seq, deadline) = self.release().map_or((0, 0), |seq| (seq, deadline));
-        self.transfer = Some(Transfer::Releasing {
-            target,
-            seq,
-            deadline,
-        });
+        self.transfer = Some(Transfer::Recalling { target });
+        self.recall_leases();
         self.drain();
         Ok(())
     }
@@ -83,6 +80,18 @@ impl Driver {
     /// abandoned.
     pub(super) fn step_transfer(&mut self) {
         match self.transfer {
+            Some(Transfer::Recalling { .. }) if self.read_leases_end() > 0 => {}
+            Some(Transfer::Recalling { target }) => {
+                let deadline = self.clock.now() + self.options.heartbeat_ms;
+                // If there is no follower to tell, proceed immediately.
+                let (seq, deadline) = self.release().map_or((0, 0), |seq| (seq, deadline));
+                self.transfer = Some(Transfer::Releasing {
+                    target,
+                    seq,
+                    deadline,
+                });
+                self.step_transfer();
+            }
             Some(Transfer::Releasing {
                 target,
                 seq,
@@ -109,7 +118,9 @@ impl Driver {
     /// time.
     pub(super) fn transfer_target_lost(&mut self, id: u64) {
         match self.transfer {
-            Some(Transfer::Releasing { target, .. }) if target == id => {
+            Some(Transfer::Recalling { target } | Transfer::Releasing { target, .. })
+                if target == id =>
+            {
                 self.transfer = Some(Transfer::Asked);
             }
             Some(Transfer::Asked) if self.raw.raft.lead_transferee == Some(id) => {

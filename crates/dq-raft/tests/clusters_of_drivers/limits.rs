@@ -116,6 +116,7 @@ fn numbers(message: &mut Message) -> Vec<Number<'_>> {
             last_index,
             last_term,
         } => vec![Long(term), Long(last_index), Long(last_term)],
+        Message::ReadLease(m) => vec![Long(&mut m.term), Long(&mut m.index), Long(&mut m.time)],
     }
 }
 

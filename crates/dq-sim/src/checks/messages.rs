@@ -38,6 +38,7 @@ fn claimed_term(message: &Message) -> u64 {
     match message {
         Message::AppendEntries(m) => m.term,
         Message::AppendEntriesResult(m) => m.term,
+        Message::ReadLease(m) => m.term,
         Message::RequestVote(m) if !m.pre_vote => m.term,
         Message::RequestVoteResult(m) if m.own_term || m.pre_vote != Some(true) => m.term,
         Message::InstallSnapshot { term, .. } | Message::TimeoutNow { term, .. } => *term,

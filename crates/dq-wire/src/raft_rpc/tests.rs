@@ -7,13 +7,14 @@ use crate::entry::EntryKind;
 use crate::entry::tests::{any_entries, entry};
 use proptest::prelude::*;
 
-const KINDS: [MessageKind; 6] = [
+const KINDS: [MessageKind; 7] = [
     MessageKind::AppendEntries,
     MessageKind::AppendEntriesResult,
     MessageKind::RequestVote,
     MessageKind::RequestVoteResult,
     MessageKind::InstallSnapshot,
     MessageKind::TimeoutNow,
+    MessageKind::ReadLease,
 ];
 
 fn preamble(words: [u64; 2]) -> Result<Preamble, DecodeError> {
@@ -47,7 +48,7 @@ fn snapshot(data_size: u64) -> Message {
 
 #[test]
 fn unknown_types_are_malformed() {
-    for kind in [0, 7, 8, 255, 256, 0xffff] {
+    for kind in [0, 8, 255, 256, 0xffff] {
         assert_eq!(preamble([kind, 24]), malformed("message type", 0));
     }
 }
@@ -179,6 +180,13 @@ fn any_message() -> impl Strategy<Value = Message> {
                 term,
                 last_log_index: a,
                 last_log_term: b,
+            }),
+            MessageKind::ReadLease => Message::ReadLease(ReadLease {
+                term,
+                sent: Moment { run: a, ms: b },
+                echo: Moment { run: !a, ms: !b },
+                index: c,
+                time: !c,
             }),
         }
     })

@@ -534,5 +534,15 @@ fn peer_messages_match_the_spec() {
         last_log_term: 3,
     };
     examples.message("timeout-now", 0, &Message::TimeoutNow(timeout));
+
+    let moment = |run, ms| dq_wire::raft_rpc::Moment { run, ms };
+    let grant = dq_wire::raft_rpc::ReadLease {
+        term: 3,
+        sent: moment(0xaa, 5000),
+        echo: moment(0xbb, 1000),
+        index: 8,
+        time: 1096,
+    };
+    examples.message("read-lease", 0, &Message::ReadLease(grant));
     examples.finish();
 }
