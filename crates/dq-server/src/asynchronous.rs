@@ -341,16 +341,19 @@ impl AsyncReader {
         &self,
         read: impl FnOnce(&Reader) -> Result<T>,
     ) -> Result<Result<T>, Reader> {
-        match self.reader.confirmed().await {
+        let head = match self.reader.confirmed().await {
             // The leader runs C dqlite or this node is left behind, so the query has to be forwarded.
             Err(error) if error.kind() == ErrorKind::Unsupported => return Err(self.blocking()),
             Err(error) => return Ok(Err(error)),
-            Ok(()) => {}
-        }
+            Ok(head) => head,
+        };
         // The local data is now recent enough.
-        let read = read(&self.short);
+        let read = match head {
+            None => read(&self.short),
+            Some(_) => read(&self.short.on(head.clone())),
+        };
         if read.as_ref().is_err_and(is_too_long) {
-            return Err(self.reader.local().timed());
+            return Err(self.reader.on(head).timed());
         }
         // Otherwise a task that only reads would never yield.
         coop::consume_budget().await;

@@ -255,10 +255,15 @@ impl<D: Disk> Loaded<D> {
         let expects_repeats = self.has_crashed && !settings.follows_c_dqlite;
         // C dqlite names a snapshot after the time, whereas dq only counts those of the same entry.
         let has_snapshot_of_c = self.snapshot.as_ref().is_some_and(|it| it.timestamp > 100);
+        let driver = if settings.read_leases {
+            self.driver.with_read_leases()
+        } else {
+            self.driver
+        };
         let mut machine = Replica::new(Start {
             settings,
             vfs,
-            driver: self.driver,
+            driver,
             databases: self.databases,
             snapshot: self.snapshot,
         });

@@ -94,6 +94,8 @@ pub struct Settings {
     /// The programs were written for C dqlite and cannot be changed. So keep its behaviour where dq has a safer one: for
     /// DROP TABLE, for misnumbered and missing parameters, for NULL in typed columns, and for a Go transaction that has lost its leader.
     pub follows_c_dqlite: bool,
+    /// Whether followers hold leases too, in [`ReadMode::Lease`](dq_raft::ReadMode::Lease).
+    pub read_leases: bool,
     /// The failure domain that DESCRIBE reports.
     pub failure_domain: u64,
     /// The weight that DESCRIBE reports until a client sets another.
@@ -179,6 +181,7 @@ impl Settings {
             checks_indexes: false,
             null_in_typed_columns: true,
             follows_c_dqlite: false,
+            read_leases: true,
             failure_domain: 0,
             weight: 0,
             slow_statement_ms: None,

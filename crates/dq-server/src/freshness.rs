@@ -5,6 +5,7 @@
 //!
 //! ```text
 //!   Latest, Within ─┬─ a lease or a recent confirmation ─▶ now
+//!                   ├─ Latest, with entries in flight ───▶ after those
 //!                   └─ otherwise ────────────────────────▶ after a confirmation
 //!   Seen, Any ──────┬─ the node is not kept current ─────▶ elsewhere
 //!                   ├─ it has yet to replay its log ─────▶ after the replay
@@ -20,6 +21,8 @@
 //! Two kinds of read run first and are confirmed afterwards, so they are not here: a statement of an ordinary session on the
 //! leader, and a page client's lock. Their responses wait as the [rules of a transaction](crate::transaction) say. Whether a
 //! leader still leads is for [`Driver::read_state`](dq_raft::Driver::read_state) to decide.
+//!
+//! [`in_flight`](crate::in_flight) narrows the wait for entries in flight down to those that a read depends on.
 //!
 //! Times are in microseconds, on the node's clock.
 
@@ -78,11 +81,22 @@ pub enum Supply {
     Empty,
 }
 
+/// A follower's lease. It shows that the node has received every acknowledged write, but not that it has applied them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Lease {
+    /// A read has to begin before this time.
+    pub until: u64,
+    /// The last index that the node has received.
+    pub received: u64,
+}
+
 /// What a node can promise at one moment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Standing {
-    /// A read that begins before this time finds every acknowledged write here. It is 0 unless the node has a lease, or needs none.
+    /// A read that begins before this time finds every acknowledged write here. It is 0 unless the node leads, and has a lease or needs none.
     pub confirmed_until: u64,
+    /// The lease of a follower.
+    pub lease: Option<Lease>,
     /// Every write acknowledged before this time is applied here.
     pub confirmed_at: Option<u64>,
     /// The log index that is applied, if the node is a member with a complete log that it has replayed.
@@ -99,6 +113,7 @@ impl Standing {
     /// The standing of a node of which nothing is known yet.
     pub const UNKNOWN: Standing = Standing {
         confirmed_until: 0,
+        lease: None,
         confirmed_at: None,
         applied: None,
         supply: Supply::Empty,
@@ -112,7 +127,11 @@ impl Standing {
             return Verdict::Elsewhere;
         }
         let wait = match need {
-            Need::Latest => (!self.has_lease(now())).then_some(Wait::Confirmation),
+            Need::Latest => {
+                let now = now();
+                let wait = self.received(now).map_or(Wait::Confirmation, Wait::Index);
+                (!self.has_lease(now)).then_some(wait)
+            }
             Need::Within(age) => {
                 let now = now();
                 let is_recent = |at: u64| now.saturating_sub(at) < age;
@@ -142,9 +161,18 @@ impl Standing {
         }
     }
 
-    /// Returns whether a read that begins now needs no confirmation.
+    /// Returns the last index that any node can have revealed, if this one holds a follower's lease.
+    fn received(&self, now: u64) -> Option<u64> {
+        let lease = self.lease.filter(|lease| now < lease.until)?;
+        self.applied.and(Some(lease.received))
+    }
+
+    /// Returns whether a read that begins now need not wait.
     pub fn has_lease(&self, now: u64) -> bool {
         now < self.confirmed_until
+            || self
+                .received(now)
+                .is_some_and(|it| self.applied >= Some(it))
     }
 
     /// Returns the latest time such that every write acknowledged before it is known to be applied here.

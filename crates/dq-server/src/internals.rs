@@ -31,6 +31,7 @@ pub mod exec {
 /// The rules for reads.
 pub mod freshness {
     pub use crate::freshness::*;
+    pub use crate::in_flight::{Admission, Guard, Head, Page, Tracker};
 }
 
 /// The values behind [`Metrics`](crate::Metrics).

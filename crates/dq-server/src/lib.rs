@@ -147,6 +147,7 @@ mod error;
 mod exec;
 mod freshness;
 mod handle;
+mod in_flight;
 #[doc(hidden)]
 pub mod internals;
 mod io;

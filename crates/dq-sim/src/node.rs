@@ -126,6 +126,8 @@ pub(crate) struct CommandLine {
     /// The plan's timeouts are divided by this.
     pub(crate) divisor: u64,
     pub(crate) mode: ReadMode,
+    /// Without this, only a leader uses leases, as in the C library and in the previous release.
+    pub(crate) read_leases: bool,
     pub(crate) busy_timeout_ms: u64,
 }
 
@@ -154,6 +156,7 @@ impl StartArgs<'_> {
         let plan = self.plan;
         let mut settings = Settings::new(self.local_node.id, self.local_node.address.clone());
         settings.busy_timeout_ms = self.options.busy_timeout_ms;
+        settings.read_leases = self.options.read_leases;
         settings.idle_transaction_timeout_ms = plan.idle_transaction_timeout_ms;
         settings.refresh_transactions = plan.refresh_transactions;
         settings.early_results = plan.early_results;

@@ -115,6 +115,10 @@ pub struct Plan {
     pub transaction_clients: usize,
     /// Run in-process reads on the nodes.
     pub program_reads: bool,
+    /// Check after every step that the holders of leases have all committed entries. Operators can break that.
+    pub checks_read_leases: bool,
+    /// Per mille of starts in which a node has the read mode `quorum`, and again of those in which it holds and grants no read lease.
+    pub without_read_leases: u64,
     /// Bounds on the memory of nodes.
     pub limits: Limits,
     /// Faults affect only a minority of the nodes, but for a long time. The majority must keep making progress.
@@ -293,6 +297,8 @@ impl Plan {
             receipt_clients: 0,
             transaction_clients: 0,
             program_reads,
+            checks_read_leases: false,
+            without_read_leases: 0,
             spares_majority: false,
             leaders_disks: false,
             roles: false,
@@ -369,6 +375,8 @@ impl Plan {
             loyal: 1,
             interrupts: 0,
             program_reads: false,
+            checks_read_leases: false,
+            without_read_leases: 0,
             snapshot_threshold: 100,
             snapshot_trailing: 500,
             bursts: (SECOND, SECOND),
@@ -450,6 +458,25 @@ impl Plan {
         (self.mode, self.think) = (ReadMode::Lease, 10 * MS);
         (self.snapshot_threshold, self.snapshot_trailing) = (100, 500);
         (self.chaos, self.fault_interval) = (2000 * MS, 200 * MS);
+    }
+
+    /// Returns a plan in which followers read under leases all the time, among any faults that leave clocks and disks truthful.
+    pub fn with_read_leases(rng: &mut Rng) -> Plan {
+        let mut plan = Plan::new(rng);
+        plan.nodes = *rng.pick(&[3, 3, 5]);
+        (plan.mode, plan.c_library) = (ReadMode::Lease, false);
+        (plan.program_reads, plan.checks_read_leases) = (true, true);
+        plan.without_read_leases = *rng.pick(&[0, 0, 150]);
+        plan.c_nodes = Vec::from_iter(rng.chance(200).then_some(2));
+        // With short timeouts or long delays, little of a lease would be left to use.
+        (plan.election_ms, plan.heartbeat_ms) = *rng.pick(&[(1000, 166), (3000, 500)]);
+        (plan.delay, plan.think) = ((100, *rng.pick(&[300, 2 * MS])), 10 * MS);
+        (plan.chaos, plan.fault_interval) = (6000 * MS, 500 * MS);
+        plan.bursts = (200 * MS, 40 * MS);
+        (plan.faults).retain(|fault| FAULTS.contains(fault) && *fault != Fault::ClockJump);
+        plan.faults
+            .extend([Fault::Isolate, Fault::Transfer, Fault::Kill]);
+        plan
     }
 
     /// Returns a plan that injects one operator error repeatedly, among other faults.

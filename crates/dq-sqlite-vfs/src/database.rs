@@ -221,7 +221,7 @@ impl Database {
             Some(pinned) => pinned,
             None => self.source.pin()?,
         };
-        if self.cached != Some(version) {
+        if self.source.must_reread() || self.cached != Some(version) {
             if !is_descendant {
                 self.cookie.invalidate();
             }

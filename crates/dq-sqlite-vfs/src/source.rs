@@ -63,6 +63,11 @@ pub trait Source: Send {
     /// a timeout.
     fn pin(&mut self) -> Result<Pinned, Error>;
 
+    /// Whether SQLite has to read the pages of the version again, even if it has cached them. Called once after each pin.
+    fn must_reread(&mut self) -> bool {
+        false
+    }
+
     /// Queues for the write lock, and once it is granted pins the latest version. Called without a
     /// pin. Returns `None` if the lock was not granted within `wait`; the position in the queue is
     /// then kept for the next call, until [`unlock`](Self::unlock) or [`release`](Self::release).

@@ -226,6 +226,10 @@ impl Source for NodeSource {
         Ok(self.adopt(id, Some(history)))
     }
 
+    fn must_reread(&mut self) -> bool {
+        self.local.take_must_reread()
+    }
+
     fn lock(&mut self, wait: Duration) -> Result<Option<Pinned>, Error> {
         self.local.check_running().map_err(convert)?;
         if self.stage != Stage::Queued {
@@ -269,6 +273,7 @@ impl Source for NodeSource {
 
     fn upgrade(&mut self, base: VersionId) -> Result<(), Error> {
         self.local.check_running().map_err(convert)?;
+        self.local.await_commit().map_err(convert)?;
         // A turn of this process holds the lock like any other writer, so only the leader has to be asked.
         let upgraded = self.session().upgrade(base).map_err(convert);
         upgraded.inspect_err(|_| self.unlock_session())?;

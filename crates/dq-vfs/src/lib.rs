@@ -73,6 +73,7 @@ pub mod sqlite_file;
 pub mod sqlite_image;
 mod version;
 
+pub use connection::guard::{PageGuard, Refused};
 pub use connection::shared::{Deadline, Notice};
 pub use connection::temp::TempStore;
 pub use connection::{Access, Write, WriteSet};

@@ -68,6 +68,12 @@ pub struct NodeReport {
     /// The node would bootstrap a cluster of its own if it lost its directory.
     #[prost(bool, tag = "18")]
     pub bootstraps_alone: bool,
+    /// The read mode that the node was started with: `quorum`, `lease` or `leader`.
+    #[prost(string, optional, tag = "19")]
+    pub read_mode: Option<String>,
+    /// The node has found that its clock had stopped, and uses no lease.
+    #[prost(bool, tag = "20")]
+    pub has_clock_stopped: bool,
 }
 
 /// A client that blocks other writers. Its database is left out, because reports are passed on to users who may not see it.

@@ -1,5 +1,6 @@
 //! Warnings below the report, about things that work now but will need an operator soon.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use dq_client::Role;
@@ -37,6 +38,7 @@ impl Report {
                 self.long_lag(seen),
                 self.unchecked_rights(seen),
                 leftover_deltas(seen),
+                stopped_clock(seen),
                 self.second_cluster(seen),
                 host.and_then(plain_connections),
             ];
@@ -52,6 +54,7 @@ impl Report {
         }));
         notes.extend(self.backup_differences());
         notes.extend(self.unused_deltas());
+        notes.extend(self.different_read_modes());
         notes.extend(self.missing_members());
         notes.extend(self.missing_voters().or_else(|| self.missing_standbys()));
         let joining = self.findings.joining.iter();
@@ -159,6 +162,22 @@ impl Report {
             format!(
                 "it {verb} C dqlite, which checks no access rights: every client may do everything there"
             )
+        })
+    }
+
+    fn different_read_modes(&self) -> Option<String> {
+        let mut modes = BTreeMap::<&str, Vec<String>>::new();
+        for seen in &self.members {
+            if let Some(mode) = (seen.node.as_ref()).and_then(|it| it.report.read_mode.as_ref()) {
+                modes.entry(mode).or_default().push(name(seen));
+            }
+        }
+        let groups = modes.iter();
+        let groups =
+            Vec::from_iter(groups.map(|(mode, on)| format!("{mode} on {}", on.join(", "))));
+        (groups.len() > 1).then(|| {
+            let groups = groups.join("; ");
+            format!("the read modes differ ({groups}): give all members the same --reads")
         })
     }
 
@@ -304,6 +323,12 @@ pub(crate) fn rough(time: Duration) -> String {
     format!("{} {name}", seconds / unit)
 }
 
+fn stopped_clock(seen: &MemberState) -> Option<String> {
+    seen.node.as_ref()?.report.has_clock_stopped.then(|| {
+        "its clock has stopped for a while, so reads under a lease are not safe there: use --reads quorum".to_owned()
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use dq_client::internals::NodeStatus;
@@ -356,6 +381,26 @@ mod tests {
                 "{roles}"
             );
         }
+    }
+
+    #[test]
+    fn different_read_modes_and_stopped_clocks_are_warnings() {
+        let with = |modes: [Option<&str>; 3], stopped| {
+            notes("vvv", |id, node, _| {
+                node.report.read_mode = modes[id as usize - 1].map(str::to_owned);
+                node.report.has_clock_stopped = id == stopped;
+            })
+        };
+        let (lease, quorum) = (Some("lease"), Some("quorum"));
+        assert_eq!(with([lease, lease, None], 0), [""; 0]);
+        let found = with([lease, quorum, lease], 3);
+        assert_eq!(found.len(), 2);
+        assert!(found[0].starts_with("node 3") && found[0].contains("its clock has stopped"));
+        let modes = &found[1];
+        assert!(
+            modes.contains("(lease on node 1") && modes.contains("; quorum on node 2"),
+            "{modes}"
+        );
     }
 
     #[test]

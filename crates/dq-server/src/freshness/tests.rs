@@ -22,7 +22,7 @@ fn verdicts(standing: Standing, asker: Asker) -> String {
         Verdict::Now => '.',
         Verdict::After(Wait::Confirmation) => 'c',
         Verdict::After(Wait::Index(index)) => {
-            assert_eq!(need, Need::Seen(index));
+            assert_eq!(index, 8);
             'i'
         }
         Verdict::After(Wait::Replay) => 'r',
@@ -45,6 +45,22 @@ fn lease_serves_every_age_until_its_end() {
     };
     check(until(NOW + 1), "...i.", "...i.");
     check(until(NOW), "cc.i.", "cc.i.");
+}
+
+#[test]
+fn followers_lease_waits_for_the_entries_in_flight() {
+    let with = |until, received| Standing {
+        lease: Some(Lease { until, received }),
+        ..CURRENT
+    };
+    check(with(NOW + 1, 7), "...i.", "...i.");
+    check(with(NOW + 1, 8), "ic.i.", "ic.i.");
+    check(with(NOW, 7), "cc.i.", "cc.i.");
+    let incomplete = Standing {
+        applied: None,
+        ..with(NOW + 1, 7)
+    };
+    check(incomplete, "cccc.", "cccc.");
 }
 
 #[test]

@@ -215,6 +215,8 @@ impl NodeBuilder {
     #[doc(hidden)]
     pub fn follow_c_dqlite(mut self) -> NodeBuilder {
         self.settings.follows_c_dqlite = true;
+        // Such programs read from the leader, and a follower's crash must not pause them.
+        self.settings.read_leases = false;
         self
     }
 
@@ -449,7 +451,7 @@ impl NodeBuilder {
         self
     }
 
-    /// Sets how the leader is confirmed before it serves reads. The default is [`ReadMode::Quorum`]. Use the same value
+    /// Sets how reads are confirmed to be current. The default is [`ReadMode::Quorum`]. Use the same value
     /// on every node.
     pub fn read_mode(mut self, mode: ReadMode) -> NodeBuilder {
         self.read_mode = mode;

@@ -86,6 +86,10 @@ pub struct Counters {
     pub page_pin: Histogram,
     /// The latency of such clients' COMMIT requests.
     pub page_commit: Histogram,
+    /// Linearizable reads of this node's own data that began under its lease.
+    pub lease_reads: u64,
+    /// Those of them that waited for an entry in flight.
+    pub lease_waits: u64,
     /// Client transactions that this node has committed as leader.
     pub transactions: u64,
     /// Number of times that this node has become leader.
@@ -221,6 +225,10 @@ pub struct Levels {
     pub disk_full: bool,
     /// Why this node, or the cluster that it leads, cannot store writes.
     pub cannot_store: Option<&'static str>,
+    /// The total time for which commits have waited for the holders of leases, in milliseconds.
+    pub commits_held_ms: u64,
+    /// This node's clock has stopped at some time, so it uses no lease.
+    pub has_clock_stopped: bool,
     /// The threshold for the slow statement log, in milliseconds.
     pub slow_statement_ms: Option<u64>,
     /// The most recent slow statements, oldest first.

@@ -68,6 +68,23 @@ impl Metrics {
             .is(counters.leaderships);
         out.counter("dq_leader_changes_total", "Changes of the leader.")
             .is(counters.leader_changes);
+        out.counter("dq_lease_reads_total", "Local reads under a lease.")
+            .is(counters.lease_reads);
+        out.counter(
+            "dq_lease_reads_waited_total",
+            "Reads under a lease that waited for a commit.",
+        )
+        .is(counters.lease_waits);
+        out.counter(
+            "dq_commits_held_seconds_total",
+            "Time for which commits waited for the holders of leases.",
+        )
+        .is(self.levels.commits_held_ms as f64 / 1000.0);
+        out.counter(
+            "dq_clock_stops_total",
+            "1 once this node's clock was found to have stopped.",
+        )
+        .is(u8::from(self.levels.has_clock_stopped));
         out.gauge("dq_last_index", "Last entry of the log.")
             .is(status.last_index);
         out.gauge("dq_commit_index", "Last entry known to be committed.")

@@ -74,6 +74,8 @@ pub enum Input<'a> {
     Read(ReadId, Wait),
     /// A read by the host application has finished or given up.
     ReadEnded(ReadId),
+    /// The host application has made linearizable reads since this was last reported.
+    WantsLease,
     /// The leader's response to the [`Output::AskReadIndex`] in this slot.
     ReadIndex(usize, Result<u64, NoReadIndex>),
     /// If this node leads, transfer leadership so that it can be stopped. The reply is [`Output::Transferred`].

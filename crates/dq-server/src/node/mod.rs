@@ -191,6 +191,7 @@ impl Replica {
                 self.leadership.reads.forget(id);
                 self.databases.pins.unpin(id);
             }
+            Input::WantsLease => self.want_read_lease(),
             Input::ReadIndex(slot, response) => self.read_index_received(slot, response),
             Input::Transfer => self.transfer_away(),
             Input::Depart => self.depart(),

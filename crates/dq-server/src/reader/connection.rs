@@ -1,16 +1,17 @@
 //! A reader's SQLite connection with its statement cache. One read uses it at a time.
 
 use std::fmt;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use dq_client::internals::local::{self, LocalRow};
 use dq_client::{Bindings, Error, ErrorKind, Result};
-use dq_vfs::{Access, Db, InterruptHandle, PageNo, Step, Stmt, Version, Write};
+use dq_vfs::{Access, Db, InterruptHandle, PageNo, Refused, Step, Stmt, Version, Write};
 use dq_wire::ValueRef;
 use dq_wire::codes::wire::{ERROR, READONLY};
 
+use super::guarded::GuardedRead;
 use super::invalidation::PAGES_MAX;
 use super::mail::ReaderMail;
 use super::point_read::is_point_read;
@@ -18,6 +19,7 @@ use super::shared::{Database, ReaderPin, Shared};
 use super::{Outcome, Take, warm_up};
 use crate::error::{INTERRUPTED, SNAPSHOT_TOO_OLD};
 use crate::exec::{Classes, TypedNull, bindable};
+use crate::in_flight::Head;
 use crate::sql;
 use crate::statement_lru::{Cached, StatementLru};
 
@@ -167,6 +169,44 @@ impl Connection {
         self.finish(sql, params, pace, take)
     }
 
+    /// Runs a statement on a head, whose pages may each wait for this long.
+    pub(super) fn read_head(
+        &mut self,
+        (head, timeout): (&Head, Option<Duration>),
+        sql: &str,
+        params: &Bindings<'_>,
+        pace: Pace,
+        take: Take<'_>,
+    ) -> Outcome {
+        let mut read = GuardedRead::new(&self.shared, head, timeout);
+        let failure = Arc::new(OnceLock::new());
+        let report = failure.clone();
+        let guard = move |number| match report.get() {
+            Some(_) => Err(Refused),
+            None => read.page(number).map_err(|error| {
+                report.get_or_init(|| error);
+                Refused
+            }),
+        };
+        self.reader_pin.begin_at(head.version().clone());
+        self.see_schema(head.version());
+        self.db
+            .grant_guarded(head.version().clone(), Box::new(guard));
+        // SQLite ignores a failed read in places, and goes on without the page.
+        let outcome = self.finish(sql, params, pace, &mut |row| match failure.get() {
+            Some(_) => Err(too_long()),
+            None => take(row),
+        });
+        match Arc::into_inner(failure).and_then(OnceLock::into_inner) {
+            Some(error) => {
+                // A point read has no state that the failure could have left incomplete.
+                self.is_dirty |= pace != Pace::Short;
+                Err(error)
+            }
+            None => outcome,
+        }
+    }
+
     /// Like [`Connection::read`], and also returns the read set.
     pub(super) fn read_with_read_set(
         &mut self,
@@ -248,15 +288,19 @@ impl Connection {
         self.db.grant(Access { pin, write });
     }
 
-    /// Pins the newest version for a read. If the schema has changed, the statement cache is cleared, since its timings
-    /// no longer apply.
+    /// Pins the newest version for a read.
     fn pin(&mut self, database: &Database) -> Version {
         let version = self.reader_pin.begin(database);
+        self.see_schema(&version);
+        version
+    }
+
+    /// Clears the statement cache if the schema has changed, since its timings no longer apply.
+    fn see_schema(&mut self, version: &Version) {
         let schema = version.schema_id();
         if std::mem::replace(&mut self.schema, schema) != schema {
             self.statements = StatementLru::default();
         }
-        version
     }
 
     fn end(&mut self) {

@@ -46,10 +46,12 @@ pub use watch::Watch;
 
 use crate::freshness::Need;
 use crate::handle::open_file_limit;
+use crate::in_flight::Head;
 
 mod allowance;
 mod changes;
 mod connection;
+mod guarded;
 mod interrupter;
 pub mod invalidation;
 mod leader;
@@ -86,7 +88,7 @@ type Outcome = Result<Arc<[Column]>>;
 ///
 /// Reads are linearizable, even on followers: a query sees every write acknowledged to any client before it started. To
 /// ensure this, a follower asks the leader for its read index, and the leader confirms its leadership with a quorum.
-/// Concurrent queries share that round trip. A leader with [leases](crate::ReadMode::Lease) or a sole voter needs none.
+/// Concurrent queries share that round trip. A node with a [lease](crate::ReadMode::Lease) or a sole voter needs none.
 /// [`Reader::at_most`] and [`Reader::local`] need fewer round trips or none, but may miss the latest writes. A C dqlite
 /// leader does not support these requests, so queries are forwarded to it and other statements fail.
 ///
@@ -118,6 +120,8 @@ pub struct Reader {
     timeout: Duration,
     interrupter: Option<Interrupter>,
     pace: Pace,
+    /// The version on which a task's read has been admitted already.
+    head: Option<Head>,
     leader: Pool,
 }
 
@@ -215,6 +219,7 @@ impl Reader {
             timeout: TIMEOUT,
             interrupter: None,
             pace: Pace::Free,
+            head: None,
             leader,
         };
         reader.keep(reader.connection()?);
@@ -396,15 +401,27 @@ impl Reader {
         self.need == Need::Any && self.shared.admit(Need::Any) == crate::freshness::Verdict::Now
     }
 
-    /// Waits until [`Reader::local`] is fresh enough for this reader.
+    /// Returns a local reader that reads this head, if there is one.
     #[cfg(feature = "tokio")]
-    pub(crate) async fn confirmed(&self) -> Result<()> {
-        self.shared.wait_async(self.need, self.timeout).await?;
+    pub(crate) fn on(&self, head: Option<Head>) -> Reader {
+        Reader {
+            head,
+            ..self.local()
+        }
+    }
+
+    /// Waits until [`Reader::on`] is fresh enough for this reader, and returns its argument.
+    #[cfg(feature = "tokio")]
+    pub(crate) async fn confirmed(&self) -> Result<Option<Head>> {
+        let database = Some(&self.database.name[..]);
+        let head = (self.shared)
+            .wait_to_read_async(database, self.need, self.timeout)
+            .await?;
         if self.is_sent_away() {
             let message = "this node does not replicate data";
             return Err(dq_client::Error::new(ErrorKind::Unsupported, message));
         }
-        Ok(())
+        Ok(head)
     }
 
     fn is_sent_away(&self) -> bool {
@@ -415,17 +432,23 @@ impl Reader {
         let bindings = params.bindings()?;
         self.shared.check_not_stopped()?;
         // A short query runs on a task, which has waited already and must not block.
-        if self.pace != Pace::Short {
-            let waited = self.shared.wait(self.need, self.timeout);
+        let (may_block, mut head) = (self.pace != Pace::Short, self.head.clone());
+        if may_block && head.is_none() {
+            let database = Some(&self.database.name[..]);
+            let waited = self.shared.wait_to_read(database, self.need, self.timeout);
             let has_c_leader =
                 (waited.as_ref()).is_err_and(|it| it.kind() == ErrorKind::Unsupported);
             if (has_c_leader || self.is_sent_away()) && self.is_query(sql)? {
                 return leader::read(&self.leader, sql, params, take);
             }
-            waited?;
+            head = waited?;
         }
-        self.with_connection(|connection| {
-            connection.read(&self.database, sql, &bindings, self.pace, take)
+        self.with_connection(|connection| match &head {
+            None => connection.read(&self.database, sql, &bindings, self.pace, take),
+            Some(head) => {
+                let timeout = may_block.then_some(self.timeout);
+                connection.read_head((head, timeout), sql, &bindings, self.pace, take)
+            }
         })?
     }
 

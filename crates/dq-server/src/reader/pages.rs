@@ -10,10 +10,11 @@ use std::time::Duration;
 
 use dq_client::internals::pages::{OwnNode, PageClient, PageError, VersionId, Watermark};
 use dq_vfs::{PAGE_SIZE, PageNo, ReadAhead, Version};
-use dq_wire::codes::IOERR;
+use dq_wire::codes::{BUSY_SNAPSHOT, IOERR};
 use dq_wire::request::FollowerState;
 
 use super::Readers;
+use super::guarded::GuardedRead;
 use super::mail::ReaderMail;
 use super::shared::{Database, ReaderPin, Shared};
 use crate::error::{NOT_LEADER, Refusal, SNAPSHOT_TOO_OLD};
@@ -29,6 +30,11 @@ pub struct PageReader {
     /// The versions that the pin is to follow, oldest first.
     commits: Vec<VersionId>,
     read_ahead: ReadAhead,
+    /// Set while the pinned version is a head, with the time that a page may wait.
+    guarded: Option<(GuardedRead, Duration)>,
+    /// The [position](crate::in_flight::Head::position) of the last head, if SQLite may have cached its pages.
+    cached_head: Option<(u64, u64)>,
+    must_reread: bool,
 }
 
 /// A version that a [`PageReader`] has pinned.
@@ -84,6 +90,9 @@ impl Readers {
             pin,
             commits: Vec::new(),
             read_ahead: ReadAhead::default(),
+            guarded: None,
+            cached_head: None,
+            must_reread: false,
         };
         Ok((reader, self.page_client().clone()))
     }
@@ -124,9 +133,46 @@ impl PageReader {
     /// No leader confirms the version in time, the leader runs C dqlite, or the node has stopped.
     pub fn pin(&mut self, timeout: Duration) -> Result<PinnedVersion, PageError> {
         self.shared.check_running()?;
-        let confirmed = self.shared.wait(Need::Latest, timeout);
-        confirmed.map_err(|error| unconfirmed(error, timeout))?;
-        Ok(self.pin_local())
+        let database = Some(&self.database.name[..]);
+        let waited = self.shared.wait_to_read(database, Need::Latest, timeout);
+        let Some(head) = waited.map_err(|error| unconfirmed(error, timeout))? else {
+            return Ok(self.pin_local());
+        };
+        self.must_reread |= self.cached_head != head.position();
+        let pinned = self.pin_version(head.version().clone());
+        self.guarded = Some((
+            GuardedRead::new(&self.shared, &head, Some(timeout)),
+            timeout,
+        ));
+        self.cached_head = head.position();
+        Ok(pinned)
+    }
+
+    /// Returns whether SQLite has to drop its page cache, even if that is of the pinned version. Call it after each pin.
+    pub fn take_must_reread(&mut self) -> bool {
+        if self.guarded.is_none() {
+            self.cached_head = None;
+        }
+        std::mem::take(&mut self.must_reread)
+    }
+
+    /// Waits until the pinned version is known to be committed, so that a write can be based on it.
+    ///
+    /// # Errors
+    /// Code 517 if the transaction reads an earlier version instead, and otherwise as [`PageReader::pin`].
+    pub fn await_commit(&mut self) -> Result<(), PageError> {
+        if let Some((read, timeout)) = &mut self.guarded {
+            read.decide()
+                .map_err(|error| unconfirmed(error, *timeout))?;
+            if read.has_fallen_back() {
+                return Err(PageError {
+                    code: BUSY_SNAPSHOT,
+                    message: "another write was in progress when the transaction began".to_owned(),
+                });
+            }
+        }
+        self.guarded = None;
+        Ok(())
     }
 
     /// Waits until this node has applied everything that its connections with local reads have seen.
@@ -196,6 +242,13 @@ impl PageReader {
     pub fn read(&mut self, number: u32, into: &mut [u8; PAGE_SIZE]) -> Result<(), PageError> {
         self.catch_up();
         let version = self.pin.version().ok_or(&SNAPSHOT_TOO_OLD)?;
+        if let Some((read, timeout)) = &mut self.guarded
+            && let Some(page) =
+                (read.page(PageNo(number))).map_err(|error| unconfirmed(error, *timeout))?
+        {
+            *into = *page.bytes();
+            return Ok(());
+        }
         self.read_ahead.record(&version, PageNo(number));
         let version = canonical(version);
         let page = version.read(&self.database.name, PageNo(number));
@@ -212,6 +265,8 @@ impl PageReader {
     /// Gives up the pin, if there is one.
     pub fn release(&mut self) {
         self.commits.clear();
+        let guarded = self.guarded.take();
+        self.must_reread |= guarded.is_some_and(|(read, _)| read.has_fallen_back());
         self.pin.end(&self.shared);
     }
 }

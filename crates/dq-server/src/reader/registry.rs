@@ -17,8 +17,9 @@ use dq_vfs::Version;
 
 use super::invalidation::{Bell, Confirmation, WatchId, Watched, Watches};
 use super::pools::ClusterView;
-use super::shared::{Database, PinState, ReaderPin, Shared, WatchCounts};
+use super::shared::{Database, LeaseCounts, PinState, ReaderPin, Shared, WatchCounts};
 use crate::freshness::Standing;
+use crate::in_flight::{InFlight, Tracker};
 use crate::io::sys::clock::now_micros;
 use crate::node::Replica;
 use crate::node::request::read_confirmation::{NoReadIndex, ReadId};
@@ -103,6 +104,7 @@ pub(crate) struct ReaderRegistry {
     has_opened: bool,
     /// The standing as it was last published.
     standing: Standing,
+    tracker: Tracker,
     /// The last leader that the node has known, and its term.
     followed: Option<(u64, Member)>,
     /// The index of the committed configuration and the identity, as they were last published.
@@ -139,6 +141,7 @@ impl ReaderRegistry {
             databases: HashMap::new(),
             has_opened: false,
             standing: Standing::UNKNOWN,
+            tracker: Tracker::default(),
             followed: None,
             published: None,
             watches: HashMap::new(),
@@ -343,13 +346,42 @@ impl ReaderRegistry {
         }
     }
 
-    /// Shortens the lease under which reads need no confirmation. Called after an input, before its outputs are
-    /// executed. `time` is in microseconds.
-    pub(crate) fn confirm_no_later_than(&mut self, time: u64) {
-        if time < self.standing.confirmed_until {
-            self.standing.confirmed_until = time;
-            self.shared.publish(self.standing);
+    /// Shortens the lease under which reads need no confirmation, and tells them about new entries. Called after an input, before
+    /// its outputs are executed, so readers may not have what the node has applied.
+    pub(crate) fn lower_standing(&mut self, node: &Replica) {
+        self.tracker.settle(node);
+        let until = node.reads_confirmed_until();
+        let standing = Standing {
+            confirmed_until: until.min(self.standing.confirmed_until),
+            lease: node.read_lease(),
+            ..self.standing
+        };
+        self.publish(node, standing);
+    }
+
+    fn publish(&mut self, node: &Replica, standing: Standing) {
+        if std::mem::replace(&mut self.standing, standing) == standing {
+            return;
         }
+        let in_flight = if let (Some(_), Some(shown)) = (standing.lease, standing.applied) {
+            let newest = |name: &Bytes| Some(self.databases.get(name)?.database.newest());
+            self.tracker.in_flight(node, shown, newest)
+        } else {
+            self.tracker.clear();
+            InFlight::default()
+        };
+        self.shared.publish(standing, in_flight);
+    }
+
+    /// Returns whether there have been reads that a lease would serve, since the last call.
+    pub(crate) fn take_lease_demand(&self) -> bool {
+        let is_wanted = &self.shared.leases.is_wanted;
+        is_wanted.load(Ordering::Relaxed) && is_wanted.swap(false, Ordering::Relaxed)
+    }
+
+    /// Returns the counters of reads under a lease.
+    pub(crate) fn lease_counts(&self) -> &LeaseCounts {
+        &self.shared.leases
     }
 
     /// Publishes the node's term, at the same moment.
@@ -370,9 +402,7 @@ impl ReaderRegistry {
             confirmed_at: None,
             ..node.standing()
         };
-        if std::mem::replace(&mut self.standing, standing) != standing {
-            self.shared.publish(standing);
-        }
+        self.publish(node, standing);
     }
 
     /// Records the node's fatal error, for readers to report.

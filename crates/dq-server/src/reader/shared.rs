@@ -33,6 +33,7 @@ use super::pools::ClusterView;
 use super::threads::ReadThreads;
 use crate::config::Settings;
 use crate::freshness::Standing;
+use crate::in_flight::InFlight;
 use crate::io::mailbox::{Mail, Mailbox};
 use crate::node::request::read_confirmation::{NoReadIndex, PROGRAM_READS, ReadId};
 use crate::node::sessions::stats::log_slow_statement;
@@ -46,7 +47,8 @@ pub(crate) struct Shared {
     pub(super) pragmas: Vec<String>,
     pub(crate) read_mode: ReadMode,
     /// What the node can promise about the versions that readers see. It lacks `confirmed_at`, which readers set themselves.
-    standing: ArcSwap<Standing>,
+    pub(super) standing: ArcSwap<(Standing, InFlight)>,
+    pub(super) leases: LeaseCounts,
     /// Every write acknowledged before this time (in microseconds) is applied here. 0 until the first confirmation.
     pub(super) confirmed_at: AtomicU64,
     pub(super) is_spare: AtomicBool,
@@ -104,6 +106,17 @@ pub(crate) struct WatchCounts {
     pub runs: AtomicU64,
     /// How many results have been delivered.
     pub results: AtomicU64,
+}
+
+/// What the node learns about reads in [`ReadMode::Lease`].
+#[derive(Debug, Default)]
+pub(crate) struct LeaseCounts {
+    /// There has been a linearizable read since the event loop last looked.
+    pub is_wanted: AtomicBool,
+    /// How many have begun under a lease.
+    pub reads: AtomicU64,
+    /// How many of those have waited for an entry in flight.
+    pub waits: AtomicU64,
 }
 
 /// A watch's pending check that its rows are current. Times are in microseconds.
@@ -175,7 +188,8 @@ impl Shared {
             vfs,
             pragmas,
             read_mode,
-            standing: ArcSwap::from_pointee(Standing::UNKNOWN),
+            standing: ArcSwap::from_pointee((Standing::UNKNOWN, InFlight::default())),
+            leases: LeaseCounts::default(),
             confirmed_at: AtomicU64::new(0),
             is_spare: AtomicBool::new(false),
             stopped: OnceLock::new(),
@@ -215,13 +229,13 @@ impl Shared {
     pub(super) fn standing(&self) -> Standing {
         Standing {
             confirmed_at: Some(self.confirmed_at.load(Ordering::Acquire)).filter(|at| *at != 0),
-            ..**self.standing.load()
+            ..self.standing.load().0
         }
     }
 
     /// Replaces the standing. Readers must be able to see everything that it promises.
-    pub(super) fn publish(&self, standing: Standing) {
-        let before = self.standing.swap(Arc::new(standing));
+    pub(super) fn publish(&self, standing: Standing, in_flight: InFlight) {
+        let before = self.standing.swap(Arc::new((standing, in_flight))).0;
         if (before.supply, before.awaits_replay) != (standing.supply, standing.awaits_replay) {
             self.wake_all();
         }

@@ -5,12 +5,14 @@ use std::time::Duration;
 
 use crossbeam_channel::RecvTimeoutError;
 use dq_client::{Error, ErrorKind, Result};
+use dq_raft::ReadMode;
 
 use super::TIMEOUT;
 use super::mail::ReaderMail;
 use super::registry::{ConfirmationReceiver, ConfirmationSender};
 use super::shared::Shared;
 use crate::freshness::{Asker, Need, Verdict, Wait};
+use crate::in_flight::{Admission, Head};
 use crate::io::sys::clock::now_micros;
 use crate::node::request::read_confirmation::{NoReadIndex, ReadId};
 
@@ -25,11 +27,28 @@ impl Shared {
         self.admit(need) == Verdict::Elsewhere
     }
 
-    /// Blocks for as long as a read has to wait. It may then still be [sent away](Shared::sends_away).
+    /// Blocks for as long as a read of any database has to wait. It may then still be [sent away](Shared::sends_away).
     pub(crate) fn wait(&self, need: Need, timeout: Duration) -> Result<()> {
-        let Some(request) = self.request(need, timeout)? else {
-            return Ok(());
-        };
+        self.wait_to_read(None, need, timeout).map(drop)
+    }
+
+    /// Like [`Shared::wait`]. If it names its database, the read may have to use the head that this returns.
+    pub(super) fn wait_to_read(
+        &self,
+        database: Option<&[u8]>,
+        need: Need,
+        timeout: Duration,
+    ) -> Result<Option<Head>> {
+        match self.begin_read(database, need)? {
+            Admission::Guarded(head) => Ok(Some(head)),
+            Admission::Verdict(Verdict::After(wait)) => self.block(wait, timeout).map(|()| None),
+            Admission::Verdict(Verdict::Now | Verdict::Elsewhere) => Ok(None),
+        }
+    }
+
+    /// Blocks until the event loop ends a wait.
+    pub(super) fn block(&self, wait: Wait, timeout: Duration) -> Result<()> {
+        let request = self.request(wait, timeout);
         let response = request.response.wait(request.timeout);
         request.settle(response)
     }
@@ -37,29 +56,72 @@ impl Shared {
     /// The async version of [`Shared::wait`].
     #[cfg(feature = "tokio")]
     pub(crate) async fn wait_async(&self, need: Need, timeout: Duration) -> Result<()> {
-        use dq_client::internals::local::clock;
-
-        let Some(mut request) = self.request(need, timeout)? else {
-            return Ok(());
-        };
-        let response = clock::timeout(request.timeout, request.response.ready()).await;
-        request.settle(response.unwrap_or(Err(RecvTimeoutError::Timeout)))
+        self.wait_to_read_async(None, need, timeout).await.map(drop)
     }
 
-    /// Hands a read to the event loop, if it has to wait.
-    fn request(&self, need: Need, timeout: Duration) -> Result<Option<Request<'_>>> {
+    /// The async version of [`Shared::wait_to_read`].
+    #[cfg(feature = "tokio")]
+    pub(super) async fn wait_to_read_async(
+        &self,
+        database: Option<&[u8]>,
+        need: Need,
+        timeout: Duration,
+    ) -> Result<Option<Head>> {
+        use dq_client::internals::local::clock;
+
+        let mut request = match self.begin_read(database, need)? {
+            Admission::Guarded(head) => return Ok(Some(head)),
+            Admission::Verdict(Verdict::After(wait)) => self.request(wait, timeout),
+            Admission::Verdict(Verdict::Now | Verdict::Elsewhere) => return Ok(None),
+        };
+        let response = clock::timeout(request.timeout, request.response.ready()).await;
+        request.settle(response.unwrap_or(Err(RecvTimeoutError::Timeout)))?;
+        Ok(None)
+    }
+
+    /// Decides about a read that begins now, and counts it.
+    fn begin_read(&self, database: Option<&[u8]>, need: Need) -> Result<Admission> {
+        if need == Need::Latest && self.read_mode == ReadMode::Lease {
+            self.gate.check_process()?;
+            return Ok(self.begin_leased_read(database));
+        }
         let verdict = self.admit(need);
         // A forked child has the versions and the standing of the moment of the fork, which are good enough for nothing else.
         if (need, verdict) != (Need::Any, Verdict::Now) {
             self.gate.check_process()?;
         }
-        let Verdict::After(wait) = verdict else {
-            return Ok(None);
+        Ok(Admission::Verdict(verdict))
+    }
+
+    fn begin_leased_read(&self, database: Option<&[u8]>) -> Admission {
+        let counts = &self.leases;
+        if !counts.is_wanted.load(Ordering::Relaxed) {
+            counts.is_wanted.store(true, Ordering::Relaxed);
+        }
+        let (standing, in_flight) = &**self.standing.load();
+        let admission = match (
+            standing.admit(Need::Latest, Asker::Program, now_micros),
+            database,
+        ) {
+            (verdict @ Verdict::After(Wait::Confirmation), _) => {
+                return Admission::Verdict(verdict);
+            }
+            (Verdict::After(wait), Some(database)) => in_flight.narrow(database, wait),
+            (verdict, _) => Admission::Verdict(verdict),
         };
+        counts.reads.fetch_add(1, Ordering::Relaxed);
+        if let Admission::Verdict(Verdict::After(_)) = admission {
+            counts.waits.fetch_add(1, Ordering::Relaxed);
+        }
+        admission
+    }
+
+    /// Hands a read to the event loop.
+    fn request(&self, wait: Wait, timeout: Duration) -> Request<'_> {
         let (id, at) = (self.next_read(), now_micros());
         let (reply, response) = ConfirmationSender::new();
         self.mailbox.send(ReaderMail::Read(id, wait, reply));
-        Ok(Some(Request {
+        Request {
             shared: self,
             id,
             wait,
@@ -71,7 +133,7 @@ impl Shared {
             },
             response,
             has_ended: false,
-        }))
+        }
     }
 }
 

@@ -29,6 +29,7 @@ mod non_members;
 mod one_follower;
 mod operator_errors;
 mod phases;
+mod read_leases;
 pub(crate) mod reads;
 mod rebuilds;
 mod recoveries;
@@ -218,6 +219,7 @@ impl Slot {
             command: CommandLine {
                 divisor: 1,
                 mode: plan.mode,
+                read_leases: !plan.c_library,
                 busy_timeout_ms: plan.busy_timeout_ms,
             },
             is_host_up: true,
@@ -243,6 +245,8 @@ pub(crate) struct World {
     reading: Rng,
     /// Number of completed in-process reads.
     pub(crate) program_reads_done: u64,
+    /// The index and term of the last entry that any node has committed.
+    last_committed: (u64, u64),
     read_memory: reads::ReadMemory,
     events: Events,
     /// The plan's members, optionally followed by a guest; see `operator_errors`.
@@ -325,6 +329,7 @@ impl World {
             now: 0,
             reading: rng.aside(1),
             program_reads_done: 0,
+            last_committed: (0, 0),
             read_memory: reads::ReadMemory::default(),
             rng,
             events: Events::default(),

@@ -54,10 +54,17 @@ impl World {
             std::mem::take(&mut slot.bootstraps_at_once) || self.plan.c_library && is_first;
         let is_c_library = self.plan.c_library || self.c_library_machines.contains(&node);
         let fresh = ClusterId([self.seed, slot.local_node.id << 32 | slot.incarnation]);
+        let (mut options, without) = (slot.command, self.plan.without_read_leases);
+        let draw = self.rng.aside(!fresh.0[1]).below(1000);
+        if draw < without {
+            options.mode = dq_raft::ReadMode::Quorum;
+        } else if draw < 2 * without {
+            options.read_leases = false;
+        }
         let command = StartArgs {
             local_node: &slot.local_node,
             plan: &self.plan,
-            options: slot.command,
+            options,
             page_deltas: self.rng.aside(fresh.0[1]).chance(self.plan.page_deltas),
             fresh: (!is_c_library).then_some(fresh),
             asks: (slot.searches && !is_c_library).then_some(asks),
@@ -375,6 +382,8 @@ impl World {
     ) -> ControlFlow<Crash> {
         // Update the claims first, since the process may crash partway through the outputs after truncating its log.
         self.nodes[node].claims.stepped(process.machine.driver());
+        self.check_read_leases(node, process);
+        process.readers.tracker.settle(&process.machine);
         if let Some(leadership) = process.machine.driver().leadership() {
             self.single_follower_on_leader(node, leadership.term);
         }

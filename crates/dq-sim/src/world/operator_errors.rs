@@ -292,6 +292,7 @@ impl World {
         let command = CommandLine {
             divisor: 1,
             mode: *self.rng.pick(&[ReadMode::Quorum, ReadMode::Lease]),
+            read_leases: true,
             busy_timeout_ms: *self.rng.pick(&[0, 50, 1000]),
         };
         self.trace(|| format!("n{} will have {command:?}", node + 1));

@@ -4,10 +4,14 @@
 //! the lists that clients append to, and are checked as part of the clients' history, as far as their need promises. Each list is watched after it is read, and the next read
 //! must find the same tokens unless the watch has fired.
 
-use dq_server::internals::freshness::{Asker, Need, Standing, Verdict, Wait};
+use std::sync::OnceLock;
+
+use dq_server::internals::freshness::{
+    Admission, Asker, Guard, Head, Need, Page, Standing, Tracker, Verdict, Wait,
+};
 use dq_server::internals::invalidation::{Alarm, Bell, PAGES_MAX, Watched, Watches};
 use dq_server::internals::node::read_confirmation::{NoReadIndex, PROGRAM_READS, ReadId};
-use dq_vfs::{ColumnRef, Db, PageNo, Step};
+use dq_vfs::{ColumnRef, Db, PageNo, Refused, Step};
 use dq_wire::request::FollowerState;
 use dq_wire::{Header, Response};
 
@@ -25,6 +29,9 @@ pub(crate) struct Readers {
     seen: BTreeMap<i64, (Vec<i64>, Arc<Alarm>)>,
     /// Reads that the node holds back, with what they wait for and since when, on its clock.
     waiting: BTreeMap<ReadId, (Read, Wait, u64)>,
+    /// Those of them that have begun on a head, and wait for one of its pages.
+    guarded: BTreeMap<ReadId, (Head, Guard)>,
+    pub(super) tracker: Tracker,
     /// When the last read that was confirmed had begun.
     confirmed_at: Option<u64>,
     /// The node's clock and the history's at the beginning of each read.
@@ -166,19 +173,42 @@ impl World {
             confirmed_at: readers.confirmed_at,
             ..process.machine.standing()
         };
-        match standing.admit(need, Asker::Program, || now) {
-            Verdict::Now => {
+        let verdict = standing.admit(need, Asker::Program, || now);
+        let admission = match (need, verdict, standing.applied) {
+            (Need::Latest, Verdict::After(wait @ Wait::Index(_)), Some(shown)) => {
+                let newest = |name: &Bytes| readers.newest.get(name).cloned();
+                let in_flight = readers.tracker.in_flight(&process.machine, shown, newest);
+                in_flight.narrow(workload::MAIN.as_bytes(), wait)
+            }
+            _ => Admission::Verdict(verdict),
+        };
+        if need == Need::Latest && process.machine.driver().uses_read_leases() {
+            process.mail.push_back(Mail::Input(Input::WantsLease));
+            if standing.lease.is_some_and(|lease| now < lease.until) {
+                *self.sites.entry("lease-reads".to_owned()).or_default() += 1;
+            }
+        }
+        match admission {
+            Admission::Verdict(Verdict::Now) => {
                 let found = read_list(process, list, &self.vfs);
                 self.note_read(node, &read, standing.applied, found);
             }
-            Verdict::After(wait) => {
-                let id = PROGRAM_READS + readers.next;
-                readers.next += 1;
-                readers.waiting.insert(id, (read, wait, now));
-                self.post(node, Mail::Input(Input::Read(id, wait)));
-            }
+            Admission::Verdict(Verdict::After(wait)) => drop(hold(process, read, wait, now)),
             // The leader would serve it like any client's.
-            Verdict::Elsewhere => {}
+            Admission::Verdict(Verdict::Elsewhere) => {}
+            Admission::Guarded(head) => {
+                let guard = head.guard();
+                if let Some((read, found)) = read_head(process, read, (head, guard), &self.vfs) {
+                    *self
+                        .sites
+                        .entry("lease-reads-beside-writes".to_owned())
+                        .or_default() += 1;
+                    self.note_read(node, &read, None, found);
+                }
+            }
+        }
+        if (self.nodes[node].process.as_ref()).is_some_and(|it| !it.mail.is_empty()) {
+            self.schedule_turn(node);
         }
     }
 
@@ -197,6 +227,23 @@ impl World {
             process.mail.push_back(Mail::Input(Input::ReadEnded(id)));
         } else if response.is_ok() {
             process.readers.confirmed_at = process.readers.confirmed_at.max(Some(at));
+        }
+        if let (Some((head, mut guard)), Wait::Index(index)) =
+            (process.readers.guarded.remove(&id), wait)
+        {
+            if response.is_err() || guard.waited(index).is_err() {
+                return;
+            }
+            let site = if guard.has_fallen_back() {
+                "lease-reads-that-fell-back"
+            } else {
+                "lease-reads-that-waited"
+            };
+            *self.sites.entry(site.to_owned()).or_default() += 1;
+            if let Some((read, found)) = read_head(process, read, (head, guard), &self.vfs) {
+                self.note_read(node, &read, None, found);
+            }
+            return;
         }
         let verdict = (process.machine.standing()).admit(read.need, Asker::Program, || at);
         if response.is_ok() && verdict != Verdict::Elsewhere {
@@ -343,16 +390,61 @@ impl World {
     }
 }
 
+/// Hands a read that has begun at `now` to its node.
+fn hold(process: &mut Process, read: Read, wait: Wait, now: u64) -> ReadId {
+    let readers = &mut process.readers;
+    let id = PROGRAM_READS + readers.next;
+    readers.next += 1;
+    readers.waiting.insert(id, (read, wait, now));
+    process.mail.push_back(Mail::Input(Input::Read(id, wait)));
+    id
+}
+
+/// Reads a list from a head, unless a page has to wait. A real reader would block there, whereas this one starts over later.
+fn read_head(
+    process: &mut Process,
+    read: Read,
+    (head, guard): (Head, Guard),
+    vfs: &Arc<Vfs>,
+) -> Option<(Read, Result<Vec<i64>, String>)> {
+    let awaited = Arc::new(OnceLock::new());
+    let (report, asked) = (awaited.clone(), guard.clone());
+    let ask = move |number| match asked.page(number) {
+        Page::OfHead => Ok(None),
+        Page::Earlier(page) => Ok(Some(page)),
+        Page::After(index) => {
+            report.get_or_init(|| index);
+            Err(Refused)
+        }
+    };
+    let found = connection(process, head.version(), vfs).and_then(|mut db| {
+        db.grant_guarded(head.version().clone(), Box::new(ask));
+        let tokens = query(&mut db, read.list);
+        db.release();
+        process.readers.db = tokens.is_ok().then_some(db);
+        tokens
+    });
+    let Some(index) = awaited.get() else {
+        return Some((read, found));
+    };
+    let id = hold(process, read, Wait::Index(*index), 0);
+    process.readers.guarded.insert(id, (head, guard));
+    None
+}
+
+/// Takes the cached connection, or opens one on this version.
+fn connection(process: &mut Process, version: &Version, vfs: &Arc<Vfs>) -> Result<Db, String> {
+    let open = || Db::open(vfs, workload::MAIN.as_bytes(), version.clone()).map_err(text);
+    process.readers.db.take().map_or_else(open, Ok)
+}
+
 /// Reads a list from the latest published version and watches it. The list is empty until its table exists.
 fn read_list(process: &mut Process, list: i64, vfs: &Arc<Vfs>) -> Result<Vec<i64>, String> {
     let name = Bytes::from_static(workload::MAIN.as_bytes());
     let Some(version) = process.readers.newest.get(&name).cloned() else {
         return Ok(Vec::new());
     };
-    let mut db = match process.readers.db.take() {
-        Some(db) => db,
-        None => Db::open(vfs, &name, version.clone()).map_err(text)?,
-    };
+    let mut db = connection(process, &version, vfs)?;
     db.grant_noted(version.clone(), PAGES_MAX);
     let tokens = query(&mut db, list)?;
     let pages = db.take_noted();

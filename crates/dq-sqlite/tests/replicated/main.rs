@@ -8,6 +8,7 @@ mod fence;
 mod group_commit;
 mod import;
 mod lagging;
+mod leases;
 mod leftovers;
 mod local_reads;
 mod lock;

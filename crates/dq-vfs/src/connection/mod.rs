@@ -40,6 +40,7 @@
 //! Only the node knows which version is the head and which connection may write.
 
 mod copies;
+pub(crate) mod guard;
 pub(crate) mod shared;
 pub(crate) mod temp;
 pub(crate) mod wal;

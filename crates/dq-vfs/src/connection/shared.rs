@@ -4,6 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::sync::Arc;
 
 use crate::connection::Connection;
+use crate::connection::guard::GuardSlot;
 use crate::connection::temp::TempStore;
 use crate::ffi::alloc::MemoryUsage;
 use crate::sqlite::interrupt::InterruptState;
@@ -46,6 +47,7 @@ pub(crate) struct Shared {
     pub(crate) is_extended: bool,
     pub(crate) temp: Arc<TempStore>,
     pub(crate) reads: ReadSet,
+    pub(crate) guard: GuardSlot,
     pub(crate) effects: StatementEffects,
 }
 
@@ -68,6 +70,7 @@ impl Shared {
             is_extended: false,
             temp,
             reads: ReadSet::default(),
+            guard: GuardSlot::default(),
             effects: StatementEffects::default(),
         }
     }

@@ -56,6 +56,9 @@ unsafe extern "C" fn x_read(
         let Some(page_no) = page_no.map(PageNo) else {
             break;
         };
+        let Ok(replaced) = shared.guard.ask(page_no) else {
+            return sqlite::SQLITE_IOERR_READ;
+        };
         connection.read_ahead(page_no);
         let copy = |page: &[u8; PAGE_SIZE]| {
             // SAFETY: the buffer has the size of a page, and does not overlap any.
@@ -64,13 +67,16 @@ unsafe extern "C" fn x_read(
                 &*buffer.cast()
             }
         };
-        if (within, have, amount) == (0, 0, PAGE_SIZE) && connection.copy_stored(page_no, copy) {
+        let is_whole = (within, have, amount) == (0, 0, PAGE_SIZE);
+        if is_whole && replaced.is_none() && connection.copy_stored(page_no, copy) {
             shared.reads.note(page_no);
             return sqlite::SQLITE_OK;
         }
         // Opening a connection reads the header, and must neither wait nor fail. A transaction reads it again.
         let is_opening = page_no == PageNo(1) && amount < PAGE_SIZE;
-        let page = if is_opening && connection.main().is_some_and(|it| !it.is_intact(page_no)) {
+        let page = if replaced.is_some() {
+            replaced.as_ref()
+        } else if is_opening && connection.main().is_some_and(|it| !it.is_intact(page_no)) {
             Some(corrupt_page_one())
         } else if let Err(code) = connection.check(page_no, &shared.budget) {
             return code.0;
@@ -288,7 +294,11 @@ unsafe extern "C" fn x_fetch(
             && page.is_on_disk()
             && shared.budget.refuse_to_wait()
     };
+    // SQLite has fewer than 2^32 pages.
+    let page_no = PageNo(((offset / PAGE_SIZE as i64) as u32).saturating_add(1));
     let fetched = match (u64::try_from(offset), usize::try_from(amount)) {
+        // xRead delivers a replacement, or reports a refusal.
+        _ if !matches!(shared.guard.ask(page_no), Ok(None)) => Ok(None),
         (Ok(offset), Ok(amount)) => connection.fetch(offset, amount, refuses),
         _ => Ok(None),
     };
@@ -300,8 +310,6 @@ unsafe extern "C" fn x_fetch(
             return code.0;
         }
     };
-    // SQLite has fewer than 2^32 pages.
-    let page_no = PageNo(((offset / PAGE_SIZE as i64) as u32).saturating_add(1));
     if page.is_some() {
         shared.reads.note(page_no);
         connection.read_ahead(page_no);

@@ -9,6 +9,7 @@ use libsqlite3_sys as sqlite;
 use super::authorizer::authorize;
 use super::handle::{Handle, on_autovacuum, on_commit, on_progress};
 use super::stmt::Stmt;
+use crate::connection::guard::PageGuard;
 use crate::connection::shared::{Deadline, Notice, Shared};
 use crate::connection::{Access, Write, WriteSet};
 use crate::ffi;
@@ -203,6 +204,14 @@ impl Db {
         self.handle.enter().shared().reads.begin(most);
     }
 
+    /// Grants read access to `pin` until [`Db::release`], and asks `guard` before SQLite sees any of its pages.
+    pub fn grant_guarded(&mut self, pin: Version, guard: PageGuard) {
+        // With a new number, SQLite takes nothing from an earlier read's cache, and leaves nothing for the next.
+        let (pin, write) = (pin.renumbered(), Write::None);
+        self.grant(Access { pin, write });
+        self.handle.enter().shared().guard.set(Some(guard));
+    }
+
     /// Returns the pages read since [`Db::grant_noted`], in order, or `None` if there were too many.
     ///
     /// Rerunning a query on a later version gives the same rows if [none of these pages has
@@ -218,6 +227,7 @@ impl Db {
     /// also frees SQLite's page cache.
     pub fn release(&mut self) {
         let entered = self.handle.enter();
+        entered.shared().guard.set(None);
         let drops_cache = entered.connection().release();
         if drops_cache {
             // SAFETY: the connection is open, and this thread has entered it.

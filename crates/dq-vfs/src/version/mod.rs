@@ -165,10 +165,16 @@ impl Version {
     /// Like [`Version::successor`], for a program's own SQLite that is ahead of its node. The result keeps this version's
     /// number and count of replaced pages, so a pin of it ages like a pin of this one.
     pub fn overlaid(&self, pages: &[(PageNo, Page)], page_count: u32) -> Version {
+        (self.successor(internal_number(), pages, page_count)).aged_like(self)
+    }
+
+    /// Returns this version with the number and the count of replaced pages of an ancestor.
+    #[must_use]
+    pub fn aged_like(self, ancestor: &Version) -> Version {
         Version {
-            number: self.number,
-            replaced: self.replaced,
-            ..self.successor(internal_number(), pages, page_count)
+            number: ancestor.number,
+            replaced: ancestor.replaced,
+            ..self
         }
     }
 

@@ -178,11 +178,15 @@ impl EventLoop {
         let mut levels = self.parts.node.levels();
         levels.sqlite_memory += self.parts.reads.memory();
         let (watches, host) = (self.parts.reads.watch_counts(), &self.parts.background.host);
+        let mut counters = self.parts.node.counters().clone();
+        let leases = self.parts.reads.lease_counts();
+        counters.lease_reads += leases.reads.load(Ordering::Relaxed);
+        counters.lease_waits += leases.waits.load(Ordering::Relaxed);
         Metrics {
             id: self.parts.id,
             address: self.parts.address.clone(),
             status: self.parts.node.status(),
-            counters: self.parts.node.counters().clone(),
+            counters,
             levels,
             shell: ShellMetrics {
                 log_queue: self.parts.log_writer.queued(),

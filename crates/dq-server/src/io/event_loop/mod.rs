@@ -420,6 +420,9 @@ impl EventLoop {
             let old = self.parts.reads.rescan();
             self.hold(old);
         }
+        if self.parts.reads.take_lease_demand() {
+            self.feed(Input::WantsLease);
+        }
         if let Some(id) = self.parts.reads.next_confirmation() {
             self.feed(Input::Read(id, Wait::Confirmation));
         }
@@ -481,12 +484,11 @@ impl EventLoop {
         self.lower_confirmation();
     }
 
-    /// Shortens the readers' lease if the node's has shrunk, and publishes its term. This must happen before any output
-    /// that could let another node change the databases.
+    /// Shortens the readers' lease if the node's has shrunk, and publishes its term and the entries that it has received. This must
+    /// happen before any output that could let another node change the databases.
     fn lower_confirmation(&mut self) {
         if self.parts.reads.are_possible() {
-            let until = self.parts.node.reads_confirmed_until();
-            self.parts.reads.confirm_no_later_than(until);
+            self.parts.reads.lower_standing(&self.parts.node);
             let state = self.parts.node.follower_state();
             self.parts.reads.set_follower_state(state);
         }

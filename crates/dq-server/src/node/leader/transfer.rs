@@ -237,6 +237,8 @@ impl Replica {
             return;
         }
         let transfer = self.leadership.transfer.quiesce.is_some();
+        self.raft.driver.give_up_read_leases();
+        self.raft.mark_due();
         self.begin_quiesce(AfterQuiesce::Stop);
         if transfer {
             self.transfer_done(Err(ChangeError::TransferFailed));

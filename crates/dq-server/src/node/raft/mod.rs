@@ -184,6 +184,9 @@ impl Replica {
             }
         }
         self.raft.due = Due::Nothing;
+        if let Some(leader) = &mut self.leadership.leader {
+            leader.followers_read |= self.raft.driver.has_granted_read_lease();
+        }
         (self.out).extend(self.raft.driver.take_redial().map(Output::Redial));
         self.snapshot_if_due();
         self.update_voter_status();

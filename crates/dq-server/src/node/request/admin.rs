@@ -213,6 +213,8 @@ impl Replica {
         report.log_has_deltas = self.raft.driver.deltas_term().is_some();
         report.has_checkpoint = self.databases.snapshots.has_checkpoint();
         report.bootstraps_alone = self.settings.bootstraps_alone;
+        report.read_mode = Some(format!("{:?}", self.raft.driver.read_mode()).to_lowercase());
+        report.has_clock_stopped = self.raft.driver.has_clock_stopped();
         report.host = self.settings.host.clone();
         let counters = self.counters();
         let mut requests = RequestReport::default();

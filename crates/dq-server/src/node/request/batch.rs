@@ -91,7 +91,7 @@ impl Replica {
         let verdict = if is_exempt {
             Verdict::Now
         } else {
-            self.admit(need)
+            self.admit_session(conn, need)
         };
         if verdict == Verdict::Elsewhere {
             return self.refuse_with(conn, self.referral());

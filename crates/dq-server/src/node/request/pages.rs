@@ -384,7 +384,7 @@ impl Replica {
     }
 
     fn begin_pin(&mut self, conn: &mut Conn, cached: Option<VersionId>, seen: Option<u64>) {
-        let verdict = self.admit(seen.map_or(Need::Latest, Need::Seen));
+        let verdict = self.admit_session(conn, seen.map_or(Need::Latest, Need::Seen));
         if verdict == Verdict::Elsewhere {
             return self.refuse_with(conn, self.referral());
         }

@@ -455,17 +455,18 @@ impl Replica {
 
     /// Starts a statement in a read-only session. Returns whether it can run immediately.
     pub(crate) fn begin_read_only_statement(&mut self, conn: &mut Conn) -> bool {
-        let verdict =
-            (conn.batch()).map_or_else(|| self.admit(Need::Latest), |batch| batch.verdict);
+        let handle = conn.session.as_ref().and_then(|s| s.handle.as_ref());
+        if handle.is_some_and(|handle| handle.txn_state() != TxnState::None) {
+            return true;
+        }
+        let verdict = match conn.batch() {
+            Some(batch) => batch.verdict,
+            None => self.admit_session(conn, Need::Latest),
+        };
         let Verdict::After(wait) = verdict else {
             return true;
         };
         let until = self.now + READ_TIMEOUT_MS;
-        let handle = conn.session.as_ref().and_then(|s| s.handle.as_ref());
-        let in_transaction = handle.is_some_and(|handle| handle.txn_state() != TxnState::None);
-        if in_transaction {
-            return true;
-        }
         if let Some(request) = &mut conn.request {
             let wait = |work| State::AwaitingIndex { work, until };
             request.state.advance(wait);

@@ -7,8 +7,10 @@
 use dq_wire::Role;
 
 use crate::error::{NOT_LEADER, Refusal};
-use crate::freshness::{Asker, Need, Standing, Supply, Verdict};
+use crate::freshness::{Asker, Lease, Need, Standing, Supply, Verdict, Wait};
+use crate::in_flight;
 use crate::node::Replica;
+use crate::node::sessions::connection::Conn;
 
 /// Until its leader has been heard, any node looks like a spare. After this long without one, it is taken for one.
 const SPARE_AFTER_MS: u64 = 5_000;
@@ -41,6 +43,7 @@ impl Replica {
         };
         Standing {
             confirmed_until: self.reads_confirmed_until(),
+            lease: self.read_lease(),
             confirmed_at: self.sessions.confirmed_at.map(|at| at * 1000),
             applied: (supply == Supply::Replicating)
                 .then(|| self.complete_index())
@@ -51,10 +54,43 @@ impl Replica {
         }
     }
 
-    /// Decides about a client's read that has arrived by now.
+    /// Returns this follower's lease.
+    pub(crate) fn read_lease(&self) -> Option<Lease> {
+        let driver = &self.raft.driver;
+        let until = Some(driver.read_lease_until()).filter(|until| *until > self.now)?;
+        Some(Lease {
+            until: until * 1000,
+            received: driver.last_index(),
+        })
+    }
+
+    /// Decides about a client's read of any database that has arrived by now.
     pub(super) fn admit(&self, need: Need) -> Verdict {
         self.standing()
             .admit(need, Asker::Client, || self.now * 1000)
+    }
+
+    /// Decides about a session's read that has arrived by now.
+    pub(super) fn admit_session(&mut self, conn: &Conn, need: Need) -> Verdict {
+        let mut verdict = self.admit(need);
+        if need != Need::Latest || !self.raft.driver.uses_read_leases() {
+            return verdict;
+        }
+        self.want_read_lease();
+        if let (Verdict::After(wait @ Wait::Index(_)), Some(session)) = (verdict, &conn.session) {
+            verdict = in_flight::narrow_for_client(self, &session.database, wait);
+        }
+        let counters = &mut self.sessions.stats.counters;
+        counters.lease_reads += u64::from(verdict != Verdict::After(Wait::Confirmation));
+        counters.lease_waits += u64::from(matches!(verdict, Verdict::After(Wait::Index(_))));
+        verdict
+    }
+
+    /// Makes a follower ask for a lease, or keep it.
+    pub(crate) fn want_read_lease(&mut self) {
+        if self.raft.driver.want_read_lease(self.now) {
+            self.raft.mark_due();
+        }
     }
 
     /// Returns how to send a client to another node.

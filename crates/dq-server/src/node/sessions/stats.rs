@@ -144,6 +144,8 @@ impl Replica {
             writes_page_deltas: self.writes_deltas(),
             disk_full: self.raft.driver.is_disk_full(),
             cannot_store: self.raft.why_not_storing(),
+            commits_held_ms: self.raft.driver.commits_held_ms(),
+            has_clock_stopped: self.raft.driver.has_clock_stopped(),
             slow_statement_ms: self.settings.slow_statement_ms,
             slow_statements: (self.sessions.stats.slow.iter())
                 .map(|(at, slow)| SlowStatement {
