@@ -4,6 +4,7 @@ use std::io;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use dq_server::ReadMode;
 use rusqlite::{Connection, ErrorCode, TransactionBehavior};
 
 use super::Options;
@@ -48,7 +49,7 @@ const SUBJECTS: [(&str, Subject); 4] = [
 pub(super) fn measure(options: &Options) -> io::Result<String> {
     let machines = Machines::new(ROUND_TRIP_MS * 1000)?;
     let dir = tempfile::tempdir_in(&options.dir)?;
-    let service = transfers::start_service(&machines, dir.path())?;
+    let service = transfers::start_service(&machines, dir.path(), ReadMode::Quorum)?;
     for (at, instance) in service.iter().enumerate() {
         dq_sqlite::register_as(instance.node(), &format!("dq{at}")).map_err(io::Error::other)?;
     }

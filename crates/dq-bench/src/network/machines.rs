@@ -46,15 +46,28 @@ impl Machines {
         });
     }
 
+    /// Moves a machine this far from the others, until the next [`Machines::calibrate`].
+    pub(crate) fn move_away(&self, at: usize, round_trip_us: u32) {
+        let far = Rule {
+            delay_us: u64::from(round_trip_us / 2),
+            ..Rule::default()
+        };
+        self.set_links_of(at, far);
+    }
+
     /// Drops all packets to and from a machine.
     pub(crate) fn cut_off(&self, at: usize) {
         let cut = Rule {
             cut: true,
             ..Rule::default()
         };
+        self.set_links_of(at, cut);
+    }
+
+    fn set_links_of(&self, at: usize, rule: Rule) {
         for other in 0..self.namespaces.len() {
-            self.network.set(at, other, cut);
-            self.network.set(other, at, cut);
+            self.network.set(at, other, rule);
+            self.network.set(other, at, rule);
         }
     }
 

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use dq_blackbox::faults::namespace::{Namespace, address};
 use dq_client::{Batch, ErrorKind};
-use dq_server::{Database, Node};
+use dq_server::{Database, Node, ReadMode};
 use tokio::runtime::{Builder, Runtime};
 use tokio::task::JoinSet;
 
@@ -80,7 +80,7 @@ fn rates(
     products: &[&'static Product],
 ) -> io::Result<Vec<f64>> {
     let dir = tempfile::tempdir_in(&options.dir)?;
-    let service = start_service(machines, dir.path())?;
+    let service = start_service(machines, dir.path(), ReadMode::Quorum)?;
     let mut clusters = Vec::new();
     for product in products {
         let cluster = super::start(options, machines, product)?;
@@ -101,9 +101,10 @@ fn rates(
 pub(super) fn start_service<'m>(
     machines: &'m Machines,
     dir: &Path,
+    reads: ReadMode,
 ) -> io::Result<Vec<Instance<'m>>> {
     let service = in_parallel((0..).zip(&machines.namespaces), |(at, namespace)| {
-        Instance::start(namespace, at, dir)
+        Instance::start(namespace, at, dir, reads)
     })?;
     service[0].block_on(service[0].db.execute(&SCHEMA.join(";"), ()))?;
     Ok(service)
@@ -119,12 +120,20 @@ pub(super) struct Instance<'m> {
 
 impl<'m> Instance<'m> {
     /// Starts an instance, and waits for the others. This moves the calling thread into the namespace.
-    fn start(namespace: &'m Namespace, at: usize, dir: &Path) -> io::Result<Instance<'m>> {
+    fn start(
+        namespace: &'m Namespace,
+        at: usize,
+        dir: &Path,
+        reads: ReadMode,
+    ) -> io::Result<Instance<'m>> {
         namespace.enter()?;
-        let peers = [0, 1, 2].map(|at| format!("{}:9000", address(at)));
+        // A service of each mode can run at the same time.
+        let port = 9000 + reads as u16;
+        let peers = [0, 1, 2].map(|at| format!("{}:{port}", address(at)));
         let builder = Node::builder(dir.join(at.to_string())).address(&peers[at]);
         let node = builder
             .peers(peers)
+            .read_mode(reads)
             .insecure(true)
             .start()
             .map_err(io::Error::other)?;

@@ -3,6 +3,8 @@
 //! A *page* is ten queries outside a transaction, and an *order* is a transaction of four statements. Statements are
 //! prepared once, and each waits for the one before it. The data is in memory, so that only the round trips count.
 
+mod mixed;
+
 use std::io;
 use std::path::Path;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -12,7 +14,7 @@ use std::time::{Duration, Instant};
 use dq_blackbox::rng::Rng;
 use dq_blackbox::testutil::{TIMEOUT, wait_for};
 use dq_client::{Config, MemStore, Role};
-use dq_server::Node;
+use dq_server::{Node, ReadMode};
 use rusqlite::{Connection, params_from_iter};
 
 use super::machines::Machines;
@@ -37,9 +39,16 @@ enum Subject {
     Dq,
     /// Local reads, with `catch_up` before each page.
     DqLocal,
+    /// Default reads on a cluster with leases.
+    DqLease,
 }
 
-const SUBJECTS: [Subject; 3] = [Subject::Postgres, Subject::Dq, Subject::DqLocal];
+const SUBJECTS: [Subject; 4] = [
+    Subject::Postgres,
+    Subject::Dq,
+    Subject::DqLocal,
+    Subject::DqLease,
+];
 
 /// Returns the statements that create the data. `key` is the type of a column that numbers its rows.
 fn schema(key: &str) -> String {
@@ -155,24 +164,27 @@ impl Caller<'_> {
 struct Shop<'m> {
     postgres: postgres::Cluster<'m>,
     service: Vec<Instance<'m>>,
-    /// The acknowledged orders of PostgreSQL, and of dq.
-    orders: [AtomicI64; 2],
+    /// The acknowledged orders of PostgreSQL, of dq, and of dq with leases.
+    orders: [AtomicI64; 3],
 }
 
 impl Shop<'_> {
     fn open(&self, subject: Subject, at: usize) -> io::Result<Session> {
-        let reads = match subject {
+        let db = match subject {
             Subject::Postgres => return self.postgres.connect(at).map(Session::Postgres),
-            Subject::Dq => "",
-            Subject::DqLocal => "&dq_reads=local",
+            Subject::Dq => open_dq(ReadMode::Quorum, at, ""),
+            Subject::DqLocal => open_dq(ReadMode::Quorum, at, "&dq_reads=local"),
+            Subject::DqLease => open_dq(ReadMode::Lease, at, ""),
         };
-        open_dq(at, reads)
-            .map(Session::Sqlite)
-            .map_err(io::Error::other)
+        db.map(Session::Sqlite).map_err(io::Error::other)
     }
 
     fn orders(&self, subject: Subject) -> &AtomicI64 {
-        &self.orders[usize::from(subject != Subject::Postgres)]
+        &self.orders[match subject {
+            Subject::Postgres => 0,
+            Subject::Dq | Subject::DqLocal => 1,
+            Subject::DqLease => 2,
+        }]
     }
 
     fn caller(&self, subject: Subject, at: usize, random: &mut Rng) -> io::Result<Caller<'_>> {
@@ -256,16 +268,13 @@ impl Shop<'_> {
 pub(super) fn measure(options: &Options, programs: &postgres::Programs) -> io::Result<String> {
     let machines = Machines::new(ROUND_TRIP_MS * 1000)?;
     let dir = tempfile::tempdir_in(IN_MEMORY)?;
-    let service = transfers::start_service(&machines, dir.path())?;
-    for (at, instance) in service.iter().enumerate() {
-        dq_sqlite::register_as(instance.node(), &format!("shop{at}")).map_err(io::Error::other)?;
-    }
-    let create = || open_dq(0, "")?.execute_batch(&schema("INTEGER"));
-    service[0]
-        .namespace
-        .within(create)
-        .map_err(io::Error::other)?;
+    let service = start(&machines, &dir.path().join("quorum"), ReadMode::Quorum)?;
+    let leased = start(&machines, &dir.path().join("lease"), ReadMode::Lease)?;
     let leader = find_leader(&service)?;
+    if find_leader(&leased)? != leader {
+        let transfer = || client_of(&leased).transfer(Some(leased[leader].node().id()));
+        (leased[0].namespace.within(transfer)).map_err(io::Error::other)?;
+    }
     let postgres =
         postgres::Cluster::start(programs, &machines, leader as u8, Path::new(IN_MEMORY))?;
     postgres.connect(leader)?.run_script(&schema("SERIAL"))?;
@@ -286,9 +295,9 @@ pub(super) fn measure(options: &Options, programs: &postgres::Programs) -> io::R
         |_| SUBJECTS,
         |writers, subject| shop.rate(subject, writers, duration, &mut random),
     )?;
-    shop.verify(Subject::Postgres)?;
-    shop.verify(Subject::Dq)?;
-    if find_leader(&shop.service)? != leader {
+    let mixed = mixed::measure(&shop, &machines, leader, options, &mut random)?;
+    SUBJECTS.into_iter().try_for_each(|it| shop.verify(it))?;
+    if [find_leader(&shop.service)?, find_leader(&leased)?] != [leader; 2] {
         return Err(io::Error::other("dq's leader has changed during the run"));
     }
 
@@ -296,6 +305,7 @@ pub(super) fn measure(options: &Options, programs: &postgres::Programs) -> io::R
         &programs.version()?,
         "dq, default reads",
         "dq, [local reads after `catch_up`](DRIVERS.md#local-reads)",
+        "dq, default reads with [leases](GUARANTEES.md#leases)",
     ];
     let mut text = format!(
         "Three machines, {ROUND_TRIP_MS} ms apart. Times are for one caller. Medians of {rounds} of {} s.\n\n{}",
@@ -316,12 +326,29 @@ pub(super) fn measure(options: &Options, programs: &postgres::Programs) -> io::R
         let label = format!("Orders per second, {writers} on each machine");
         text += &document::row(&label, rates.into_iter().map(median).map(grouped));
     }
-    Ok(text)
+    Ok(text + &mixed)
 }
 
-fn open_dq(at: usize, parameters: &str) -> rusqlite::Result<Connection> {
+/// Starts dq on each machine, and creates the data.
+fn start<'m>(machines: &'m Machines, dir: &Path, reads: ReadMode) -> io::Result<Vec<Instance<'m>>> {
+    let service = transfers::start_service(machines, dir, reads)?;
+    for (at, instance) in service.iter().enumerate() {
+        let name = format!("shop{reads:?}{at}");
+        dq_sqlite::register_as(instance.node(), &name).map_err(io::Error::other)?;
+    }
+    let create = || open_dq(reads, 0, "")?.execute_batch(&schema("INTEGER"));
+    (service[0].namespace.within(create)).map_err(io::Error::other)?;
+    Ok(service)
+}
+
+fn client_of(service: &[Instance<'_>]) -> dq_client::Cluster<'static> {
+    let addresses = service.iter().map(|it| it.node().address());
+    dq_client::Cluster::new(Config::new(), MemStore::new(addresses))
+}
+
+fn open_dq(reads: ReadMode, at: usize, parameters: &str) -> rusqlite::Result<Connection> {
     let db = Connection::open(format!(
-        "file:shop?vfs=shop{at}&dq_group_commit=true{parameters}"
+        "file:shop?vfs=shop{reads:?}{at}&dq_group_commit=true{parameters}"
     ))?;
     db.busy_timeout(TIMEOUT)?;
     Ok(db)
@@ -330,7 +357,7 @@ fn open_dq(at: usize, parameters: &str) -> rusqlite::Result<Connection> {
 /// Waits until all nodes vote, and returns the position of the leader.
 fn find_leader(service: &[Instance<'_>]) -> io::Result<usize> {
     let mut addresses = service.iter().map(|it| it.node().address());
-    let client = dq_client::Cluster::new(Config::new(), MemStore::new(addresses.clone()));
+    let client = client_of(service);
     let leader = service[0].namespace.within(|| {
         wait_for(TIMEOUT, "all nodes vote", || {
             let members = client.members().unwrap_or_default();
