@@ -83,7 +83,7 @@ pub(crate) struct Run {
         value_name = "NUMBER"
     )]
     weight: u64,
-    /// How a leader confirms its leadership before it serves a read. Use the same value on all nodes.
+    /// How a read is confirmed to be current. Use the same value on all nodes.
     #[arg(long, help_heading = "Cluster", value_enum, default_value_t = Reads::Quorum, value_name = "MODE")]
     reads: Reads,
     /// One-way network latency, the same on all nodes. Sets the heartbeat interval to 1.5 times this and the election
@@ -201,13 +201,13 @@ enum Roles {
     Off,
 }
 
-/// How a leader confirms its leadership before it serves a read.
+/// How a read is confirmed to be current.
 #[derive(Debug, Clone, Copy, ValueEnum)]
 enum Reads {
     /// A majority confirms the leader, and concurrent reads share one round trip.
     Quorum,
-    /// The leader holds a lease, during which followers do not vote. Needs clocks that keep running while a machine is
-    /// paused.
+    /// Members that serve reads hold leases, and need no round trip. Needs clocks that keep running while a machine is
+    /// paused. The crash of such a member pauses writes for half a second.
     Lease,
     /// No confirmation, as in C dqlite, so reads may be stale.
     Leader,
