@@ -130,7 +130,7 @@ impl<'m> Instance<'m> {
         // A service of each mode can run at the same time.
         let port = 9000 + reads as u16;
         let peers = [0, 1, 2].map(|at| format!("{}:{port}", address(at)));
-        let builder = Node::builder(dir.join(at.to_string())).address(&peers[at]);
+        let builder = Node::builder(dir.join(format!("{at}-{port}"))).address(&peers[at]);
         let node = builder
             .peers(peers)
             .read_mode(reads)

@@ -268,8 +268,8 @@ impl Shop<'_> {
 pub(super) fn measure(options: &Options, programs: &postgres::Programs) -> io::Result<String> {
     let machines = Machines::new(ROUND_TRIP_MS * 1000)?;
     let dir = tempfile::tempdir_in(IN_MEMORY)?;
-    let service = start(&machines, &dir.path().join("quorum"), ReadMode::Quorum)?;
-    let leased = start(&machines, &dir.path().join("lease"), ReadMode::Lease)?;
+    let service = start(&machines, dir.path(), ReadMode::Quorum)?;
+    let leased = start(&machines, dir.path(), ReadMode::Lease)?;
     let leader = find_leader(&service)?;
     if find_leader(&leased)? != leader {
         let transfer = || client_of(&leased).transfer(Some(leased[leader].node().id()));
