@@ -24,7 +24,12 @@ const SERVER: &str = "dq-server-mutants";
 /// Builds the `mutants` test binary with all mutants, using the calling test's target directory and profile, and
 /// returns its path. `scratch` is `CARGO_TARGET_TMPDIR`.
 pub fn build(scratch: &Path) -> Result<PathBuf, String> {
-    build_target(scratch, copied(scratch)?, &["--test", "mutants"], "mutants")
+    build_test(scratch, "mutants")
+}
+
+/// Like [`build`], for another test binary.
+pub fn build_test(scratch: &Path, name: &str) -> Result<PathBuf, String> {
+    build_target(scratch, copied(scratch)?, &["--test", name], name)
 }
 
 /// Like [`build`], for `dq-server`.

@@ -12,6 +12,7 @@
 //! `tests/mutants/` has a test case for each mutant, which gives the faults that expose it and the maximum number of
 //! seeds to try. The unmutated code must pass the same seeds. `docs/TESTING.md` explains how to run and add mutants.
 //! The client and the proxy are not simulated. Their cases run a test of `dq-program` against a `dq-server` from the same copy.
+//! Those of `dq-sqlite` run one of its own tests from there.
 //!
 //! # Invariants
 //!

@@ -7,7 +7,7 @@ use std::sync::LazyLock;
 
 use dq_mutants::{copy, root};
 
-use crate::cases;
+use crate::{cases, test_fails};
 
 const WRITES_ONCE: &str = "proxy::state::write_runs_once_and_returns_its_result";
 const STAYS_LOST: &str =
@@ -38,7 +38,6 @@ cases! {
     };
 }
 
-/// Checks that a test fails with a mutant, and passes with the same program if none is selected.
 fn fails(mutant: &str, test: &str) {
     static BUILT: LazyLock<Result<[PathBuf; 2], String>> = LazyLock::new(|| {
         let scratch = Path::new(env!("CARGO_TARGET_TMPDIR"));
@@ -46,24 +45,9 @@ fn fails(mutant: &str, test: &str) {
         Ok([tests, copy::build_server(scratch)?])
     });
     let [tests, server] = BUILT.as_ref().unwrap_or_else(|why| panic!("{why}"));
-    let run = |mutant: &str| {
-        let output = Command::new(tests)
-            .args(["--exact", test])
-            .current_dir(root().join("crates/dq-program"))
-            .env("DQ_BINARY", server)
-            .env("DQ_MUTANT", mutant)
-            .output();
-        String::from_utf8_lossy(&output.expect("it starts").stdout).into_owned()
-    };
-    let intact = run("");
-    assert!(
-        intact.contains(" 1 passed"),
-        "the intact program fails: {intact}"
-    );
-    let mutated = run(mutant);
-    assert!(
-        mutated.contains(" 1 failed"),
-        "{mutant} was not found: {mutated}"
-    );
-    println!("| {mutant} | {test} |");
+    test_fails(mutant, test, || {
+        let mut command = Command::new(tests);
+        (command.current_dir(root().join("crates/dq-program"))).env("DQ_BINARY", server);
+        command
+    });
 }

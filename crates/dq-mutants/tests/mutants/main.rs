@@ -10,6 +10,7 @@ mod disk;
 mod driver;
 mod histories;
 mod known;
+mod leases;
 mod pages;
 mod proofs;
 mod receipts;
@@ -123,6 +124,25 @@ fn first_failure(program: &Path, mutant: &str, seeds: RangeInclusive<u64>) -> Op
     found.lines().next().map(str::to_owned)
 }
 
+/// Checks that the test which `command` runs fails with a mutant, and passes with the same program if none is selected.
+fn test_fails(mutant: &str, test: &str, command: impl Fn() -> Command) {
+    let run = |mutant: &str| {
+        let output = (command().args(["--exact", test]).env("DQ_MUTANT", mutant)).output();
+        String::from_utf8_lossy(&output.expect("it starts").stdout).into_owned()
+    };
+    let intact = run("");
+    assert!(
+        intact.contains(" 1 passed"),
+        "the intact program fails: {intact}"
+    );
+    let mutated = run(mutant);
+    assert!(
+        mutated.contains(" 1 failed"),
+        "{mutant} was not found: {mutated}"
+    );
+    println!("| {mutant} | {test} |");
+}
+
 /// Defines ignored tests, and lists the mutants that they catch.
 macro_rules! cases {
     ($($name:ident: $mutant:ident => $run:expr;)*) => {
@@ -151,6 +171,7 @@ fn each_mutant_can_be_made_and_has_a_case() {
         disk::MUTANTS,
         driver::MUTANTS,
         histories::MUTANTS,
+        leases::MUTANTS,
         pages::MUTANTS,
         proofs::MUTANTS,
         receipts::MUTANTS,

@@ -14,7 +14,7 @@ use crate::workload::{INSERT_TOKEN, check_failure, integers, query_list, read_li
 const LONG: &str = "WITH RECURSIVE times(n) AS (VALUES(1) UNION ALL SELECT n + 1 FROM times \
      WHERE n < 120) SELECT v, zeroblob(1500) FROM times, lists WHERE k = ? ORDER BY n";
 
-/// A write that returns too much data to buffer until it commits.
+/// A write whose rows take several messages.
 const RETURNING: &str =
     "INSERT INTO tokens(t) VALUES(?), (?), (?), (?) RETURNING t, zeroblob(300000)";
 
@@ -126,14 +126,26 @@ async fn long_read(client: &Client, list: i64) -> Result<(), Failure> {
     }
 }
 
-/// Runs a write that returns rows.
+/// Runs a write that returns rows. Only in a transaction are they sent while it still runs.
 async fn returning(client: &Client) -> Result<(), Failure> {
+    let is_in_transaction = client.below(2) == 0;
+    if is_in_transaction {
+        client.exec("BEGIN", &[]).await?;
+    }
     let tokens = [(); 4].map(|()| client.begin_token());
     let exchange = send_interrupted(client, Kind::Query, RETURNING, &tokens, client.below(4)).await;
     let returned = exchange.as_ref().map_or(0, |exchange| exchange.rows.len());
-    let end = exchange.and_then(|exchange| end_of(client, &exchange));
+    let mut end = exchange.and_then(|exchange| end_of(client, &exchange).map(drop));
+    if is_in_transaction {
+        if end.is_err() {
+            client.close();
+            client.end_tokens(&tokens, Outcome::NotDone);
+            return end;
+        }
+        end = client.finish("COMMIT", &[]).await.map(drop);
+    }
     let outcome = match &end {
-        Ok(_) if returned != tokens.len() => {
+        Ok(()) if returned != tokens.len() => {
             client.report_violation(format!("of four rows {returned} were returned"));
             Outcome::Unknown
         }
