@@ -19,7 +19,6 @@ pub(super) type Fate = OnceLock<Option<bool>>;
 #[derive(Debug)]
 struct Change {
     index: u64,
-    term: u64,
     fate: Arc<Fate>,
     /// The pages, in order, with their previous content.
     replaced: Vec<(PageNo, dq_vfs::Page)>,
@@ -70,7 +69,6 @@ impl Head {
             };
             changes.push(Change {
                 index: entry.index,
-                term: entry.term,
                 fate: fate.clone(),
                 replaced: numbers.into_iter().map(previous).collect::<Option<_>>()?,
             });
@@ -85,14 +83,6 @@ impl Head {
     /// Returns the version, which must only be read through a [guard](Head::guard).
     pub fn version(&self) -> &Version {
         &self.version
-    }
-
-    /// Returns the index and term of the last entry.
-    ///
-    /// Versions are named by their content, so a head can have the name of an earlier version. SQLite would take that one's pages
-    /// from its cache without asking the guard. It may keep them only while this value stays the same.
-    pub fn position(&self) -> Option<(u64, u64)> {
-        self.changes.last().map(|last| (last.index, last.term))
     }
 
     /// Returns the guard for one read.

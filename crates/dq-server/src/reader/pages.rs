@@ -32,9 +32,8 @@ pub struct PageReader {
     read_ahead: ReadAhead,
     /// Set while the pinned version is a head, with the time that a page may wait.
     guarded: Option<(GuardedRead, Duration)>,
-    /// The [position](crate::in_flight::Head::position) of the last head, if SQLite may have cached its pages.
-    cached_head: Option<(u64, u64)>,
-    must_reread: bool,
+    /// SQLite's cache holds the pages of a head.
+    has_cached_head: bool,
 }
 
 /// A version that a [`PageReader`] has pinned.
@@ -91,8 +90,7 @@ impl Readers {
             commits: Vec::new(),
             read_ahead: ReadAhead::default(),
             guarded: None,
-            cached_head: None,
-            must_reread: false,
+            has_cached_head: false,
         };
         Ok((reader, self.page_client().clone()))
     }
@@ -138,22 +136,23 @@ impl PageReader {
         let Some(head) = waited.map_err(|error| unconfirmed(error, timeout))? else {
             return Ok(self.pin_local());
         };
-        self.must_reread |= self.cached_head != head.position();
         let pinned = self.pin_version(head.version().clone());
         self.guarded = Some((
             GuardedRead::new(&self.shared, &head, Some(timeout)),
             timeout,
         ));
-        self.cached_head = head.position();
         Ok(pinned)
     }
 
     /// Returns whether SQLite has to drop its page cache, even if that is of the pinned version. Call it after each pin.
+    ///
+    /// Versions are named by their content, so a head can have the name of the cached version, whose pages would bypass the guard.
+    /// The next version may have the head's name too, although the read has fallen back. And even if it has not, `PRAGMA
+    /// data_version` has to change after the commit, which it does whenever the cache is dropped.
     pub fn take_must_reread(&mut self) -> bool {
-        if self.guarded.is_none() {
-            self.cached_head = None;
-        }
-        std::mem::take(&mut self.must_reread)
+        let is_head = self.guarded.is_some();
+        let was_head = std::mem::replace(&mut self.has_cached_head, is_head);
+        is_head || was_head
     }
 
     /// Waits until the pinned version is known to be committed, so that a write can be based on it.
@@ -265,8 +264,7 @@ impl PageReader {
     /// Gives up the pin, if there is one.
     pub fn release(&mut self) {
         self.commits.clear();
-        let guarded = self.guarded.take();
-        self.must_reread |= guarded.is_some_and(|(read, _)| read.has_fallen_back());
+        self.guarded = None;
         self.pin.end(&self.shared);
     }
 }

@@ -1,5 +1,6 @@
 //! Reads on a follower that holds a lease, while a write that it has received cannot commit.
 
+use std::cell::Cell;
 use std::io::{self, Read};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
@@ -154,6 +155,19 @@ fn cached_version_is_not_taken_for_an_equal_one_in_flight() {
         pair.during("UPDATE flag SET n = 5", || {
             assert_eq!(number(&pair.db, FLAG), 6);
         })
+    });
+}
+
+/// A program polls this value, and reloads its cache through another connection.
+#[test]
+fn data_version_changes_after_the_commit() {
+    until([1, 0], |pair| {
+        let polled = Cell::new(0);
+        let poll = || number(&pair.db, "PRAGMA data_version");
+        poll();
+        let counts = pair.during("UPDATE flag SET n = 6", || polled.set(poll()));
+        assert_ne!(poll(), polled.get());
+        counts
     });
 }
 
