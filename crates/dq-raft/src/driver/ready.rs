@@ -362,7 +362,7 @@ impl Driver {
                 disk_full: self.is_disk_full(),
                 failure_detector: self.detector.is_enabled,
                 no_vote: self.has_lost_log(),
-                wants_lease: self.wants_read_lease(),
+                wants_lease: self.wants_offer(),
             };
         }
         let response = matches!(

@@ -45,6 +45,12 @@ struct Request {
     arrived: u64,
 }
 
+impl Request {
+    fn is_withdrawn(&self) -> bool {
+        self.receipt.sent.ms <= self.receipt.time
+    }
+}
+
 #[derive(Debug, Default)]
 struct Lease {
     /// When the last receipt that it was granted for was sent, on the holder's clock.
@@ -64,8 +70,8 @@ impl Granting {
         if let Some((_, proposed)) = self.timed.take_if(|(timed, _)| *timed <= index) {
             self.commit_ms = now - proposed;
         }
-        for (id, Request { receipt, arrived }) in &self.requests {
-            if receipt.sent.ms > receipt.time && now < arrived + LEASE_MS_MAX {
+        for (id, request @ Request { receipt, arrived }) in &self.requests {
+            if !request.is_withdrawn() && now < arrived + LEASE_MS_MAX {
                 let lateness = self.lateness.entry(*id).or_default();
                 lateness.quorum_stored(index, now, self.commit_ms);
                 lateness.received(receipt.index, now);
@@ -89,7 +95,8 @@ impl Driver {
     /// Returns whether members have asked this leader for leases recently.
     pub(in crate::driver) fn is_asked_for_read_leases(&self) -> bool {
         let mut requests = self.read_leases.granting.requests.values();
-        self.read_leases_end() > 0 || requests.any(|it| self.clock.now() < it.arrived + SILENCE_MS)
+        self.read_leases_end() > 0
+            || requests.any(|it| !it.is_withdrawn() && self.clock.now() < it.arrived + SILENCE_MS)
     }
 
     /// Forgets the leases at the end of a leadership, and returns when the last one ends.
@@ -233,7 +240,7 @@ impl Driver {
         let keeps_up =
             receipt.index >= granting.committed_before || granting.leases.contains_key(&key);
         let is_late = granting.lateness.entry(id).or_default().is_late(now);
-        let is_asked = receipt.sent.ms > receipt.time && now < arrived + usable;
+        let is_asked = !request.is_withdrawn() && now < arrived + usable;
         if !may_grant || !keeps_up || is_late || !is_asked {
             return None;
         }

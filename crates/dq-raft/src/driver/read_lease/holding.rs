@@ -8,6 +8,10 @@ use crate::driver::Driver;
 /// A lease is wanted for this long after the last read.
 const DEMAND_MS: u64 = 2_000;
 
+/// Without a lease, a follower still exchanges a grant and a receipt this often, so that a leader that serves all reads can compare
+/// [clocks](super::clocks).
+const COMPARISON_MS: u64 = 1_000;
+
 /// The state of a follower. Times are in ms.
 #[derive(Debug, Default)]
 pub(super) struct Holding {
@@ -61,7 +65,12 @@ impl Driver {
         }
     }
 
-    pub(in crate::driver) fn wants_read_lease(&self) -> bool {
+    pub(in crate::driver) fn wants_offer(&self) -> bool {
+        let is_due = self.clock.now() >= self.read_leases.holding.asked_at + COMPARISON_MS;
+        self.wants_read_lease() || self.uses_read_leases() && is_due
+    }
+
+    fn wants_read_lease(&self) -> bool {
         self.uses_read_leases()
             && self.clock.now() < self.read_leases.holding.wanted_until
             && !self.has_lost_log()

@@ -150,7 +150,7 @@ fn only_members_that_read_hold_leases_and_without_gaps() {
     cluster.cut.insert(2);
     assert_eq!(cluster.write(), 3);
     cluster.pass(1000);
-    assert_eq!(cluster.lease_messages, 0);
+    assert!(cluster.lease_messages <= 4, "only clocks are compared");
 }
 
 #[test]
@@ -271,6 +271,17 @@ fn member_whose_clock_has_stopped_notices_and_uses_no_lease() {
             assert_eq!(found, (id == frozen, is_granted), "{id} {frozen} {ms}");
         }
     }
+}
+
+#[test]
+fn leader_notices_its_stopped_clock_although_no_follower_reads() {
+    let mut cluster = Cluster::three(&[]);
+    cluster.pass(15_000);
+    cluster.frozen = 1;
+    cluster.pass(1000);
+    cluster.frozen = 0;
+    cluster.pass(2000);
+    assert!((1..=3).all(|id| cluster.driver(id).has_clock_stopped() == (id == 1)));
 }
 
 #[test]
