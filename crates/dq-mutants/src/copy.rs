@@ -12,6 +12,9 @@ use crate::{read, root, woven};
 /// What cargo needs to build the workspace, apart from its members.
 const SETTINGS: [&str; 3] = [".cargo", "Cargo.lock", "Cargo.toml"];
 
+/// What the members' tests include from outside.
+const INCLUDED: [&str; 2] = ["README.md", "docs"];
+
 /// The subdirectory of the copy that holds the workspace members. Cargo derives artifact names from a package's path
 /// within its workspace, so with the same paths the two workspaces would overwrite each other's artifacts.
 const MOVED: &str = "mutants";
@@ -21,6 +24,9 @@ const MOVED: &str = "mutants";
 const SERVER_MANIFEST: &str = "crates/dq-program/Cargo.toml";
 const SERVER: &str = "dq-server-mutants";
 
+/// Unifies features across the whole workspace, so that dependencies are shared with other workspace builds.
+const WORKSPACE: &str = "--workspace";
+
 /// Builds the `mutants` test binary with all mutants, using the calling test's target directory and profile, and
 /// returns its path. `scratch` is `CARGO_TARGET_TMPDIR`.
 pub fn build(scratch: &Path) -> Result<PathBuf, String> {
@@ -29,19 +35,26 @@ pub fn build(scratch: &Path) -> Result<PathBuf, String> {
 
 /// Like [`build`], for another test binary.
 pub fn build_test(scratch: &Path, name: &str) -> Result<PathBuf, String> {
-    build_target(scratch, copied(scratch)?, &["--test", name], name)
+    let targets = [WORKSPACE, "--test", name];
+    build_target(scratch, copied(scratch)?, &targets, name)
+}
+
+/// Like [`build`], for the unit tests of a package.
+pub fn build_unit_tests(scratch: &Path, package: &str) -> Result<PathBuf, String> {
+    let (targets, name) = (["-p", package, "--tests"], package.replace('-', "_"));
+    build_target(scratch, copied(scratch)?, &targets, &name)
 }
 
 /// Like [`build`], for `dq-server`.
 pub fn build_server(scratch: &Path) -> Result<PathBuf, String> {
     // Selecting a test enables the features of dev-dependencies, so both builds share all their crates.
-    let targets = ["--test", "mutants", "--bin", SERVER];
+    let targets = [WORKSPACE, "--test", "mutants", "--bin", SERVER];
     build_target(scratch, copied(scratch)?, &targets, SERVER)
 }
 
 /// Builds a test binary of the intact workspace, and the programs of its package.
 pub fn build_intact_test(scratch: &Path, name: &str) -> Result<PathBuf, String> {
-    build_target(scratch, &root(), &["--test", name], name)
+    build_target(scratch, &root(), &[WORKSPACE, "--test", name], name)
 }
 
 /// Returns the directory of the copy, which the first call brings up to date.
@@ -66,7 +79,8 @@ fn copy_tree(scratch: &Path) -> Result<PathBuf, String> {
     let renamed = server.replace("= \"dq-server\"", &format!("= \"{SERVER}\""));
     changed.insert(PathBuf::from(SERVER_MANIFEST), renamed);
     let settings = SETTINGS.iter().map(|part| (part, copy.clone()));
-    let members = members.iter().map(|part| (part, copy.join(MOVED)));
+    let members = members.iter().chain(&INCLUDED);
+    let members = members.map(|part| (part, copy.join(MOVED)));
     for (part, to) in settings.chain(members) {
         mirror(&root(), &to, Path::new(part), &changed)
             .map_err(|why| format!("cannot copy {part} to {}: {why}", to.display()))?;
@@ -82,8 +96,7 @@ fn build_target(
     name: &str,
 ) -> Result<PathBuf, String> {
     let mut cargo = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
-    // Unify features across the whole workspace, so that dependencies are shared with other workspace builds.
-    cargo.args(["build", "--workspace"]).args(targets);
+    cargo.arg("build").args(targets);
     cargo.args(["--locked", "--message-format=json-render-diagnostics"]);
     cargo.args(["--config", ".cargo/optimized.toml"]);
     if !cfg!(debug_assertions) {

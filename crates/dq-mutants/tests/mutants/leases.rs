@@ -1,5 +1,5 @@
-//! Mutants of the leases that followers hold. The simulator catches those of the node, and tests of `dq-sqlite` those that
-//! concern a program's own SQLite.
+//! Mutants of the leases that followers hold. The simulator catches most. Tests of the driver catch those that need two faults
+//! within 100 ms, and tests of `dq-sqlite` those that concern a program's own SQLite.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -12,10 +12,14 @@ use crate::{cases, is_found, test_fails};
 
 cases! {
     commit_without_a_receipt: CommitIgnoresHolders => |mutant| simulated(mutant, 5, &[Fault::Isolate]);
-    election_during_a_lease: RefusalEndsPromise => |mutant| simulated(mutant, 40, &[Fault::Kill]);
+    election_during_a_lease: RefusalEndsPromise => |mutant| {
+        fails_in_driver(mutant, "no_leader_is_elected_while_a_lease_of_the_last_one_runs")
+    };
     lease_forgotten_with_its_connection: ResetEndsLease => |mutant| simulated(mutant, 40, &[Fault::Reset]);
     lease_of_a_deposed_leader: LeaseBeyondPromises => |mutant| simulated(mutant, 40, &[Fault::Partition]);
-    transfer_during_a_lease: TransferWithoutRecall => |mutant| simulated(mutant, 40, &[Fault::Transfer, Fault::OneWay]);
+    transfer_during_a_lease: TransferWithoutRecall => |mutant| {
+        fails_in_driver(mutant, "transfer_recalls_the_leases_or_waits_for_them")
+    };
     entries_in_flight_are_missed: InFlightIgnored => |mutant| simulated(mutant, 20, &[Fault::SlowDisk]);
     uncommitted_page_is_read: UncommittedPageRead => |mutant| simulated(mutant, 20, &[Fault::SlowDisk]);
     page_of_a_lost_entry_is_read: FallbackReadsHead => |mutant| simulated(mutant, 20, &[Fault::SlowDisk]);
@@ -43,6 +47,14 @@ fn simulated(mutant: &str, seeds: u64, faults: &[Fault]) {
         let report = dq_sim::run_plan(seed, plan, rng, false);
         report.failures.into_iter().next()
     });
+}
+
+fn fails_in_driver(mutant: &str, test: &str) {
+    static BUILT: LazyLock<Result<PathBuf, String>> =
+        LazyLock::new(|| copy::build_unit_tests(Path::new(env!("CARGO_TARGET_TMPDIR")), "dq-raft"));
+    let tests = BUILT.as_ref().unwrap_or_else(|why| panic!("{why}"));
+    let test = format!("driver::tests::read_leases::{test}");
+    test_fails(mutant, &test, || Command::new(tests));
 }
 
 fn fails(mutant: &str, test: &str) {
