@@ -111,6 +111,8 @@ impl Network {
         let deadline = deadline(timeout);
         let socket = Socket::from(tunnel.open(address, timeout)?);
         socket.set_nonblocking(false)?;
+        // This fails unless the tunnel has returned a TCP socket.
+        let _ = set_options(&socket, address);
         // Abstract sockets never use TLS.
         let tls = tls.filter(|_| !address.starts_with('@'));
         Network::secure(socket, address, deadline, tls)

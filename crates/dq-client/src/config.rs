@@ -116,6 +116,9 @@ impl Config {
     /// Sets how long a request may go without sending or receiving any data. `None` disables the timeout. Default: 60
     /// s. It does not apply to migrations.
     ///
+    /// A write that waits for another one's statement fails after nine tenths of this time, as
+    /// [`ErrorKind::Busy`](crate::ErrorKind::Busy) and without effect.
+    ///
     /// If a write loses its connection or leader, the clock starts again: the client tries to find out whether it has
     /// committed for this long, or for the [acquire timeout](Config::acquire_timeout) if that is shorter.
     pub fn request_timeout(mut self, timeout: Option<Duration>) -> Config {
@@ -233,7 +236,7 @@ impl Config {
         self
     }
 
-    /// Makes the commits of page sessions depend on a lease.
+    /// Makes the commits of pools and page sessions depend on a lease.
     #[doc(hidden)]
     pub fn fence(mut self, fence: Option<Fence>) -> Config {
         self.fence = fence.map(Arc::new);
@@ -245,6 +248,19 @@ impl Config {
     pub fn entrance(mut self, entrance: Arc<dyn Entrance>) -> Config {
         self.entrance = Some(entrance);
         self
+    }
+
+    /// Returns the default settings, with this configuration's way to reach the cluster.
+    #[doc(hidden)]
+    pub fn only_transport(&self) -> Config {
+        Config {
+            tls: self.tls.clone(),
+            entrance: self.entrance.clone(),
+            gate: self.gate.clone(),
+            tunnel: self.tunnel.clone(),
+            names: self.names.clone(),
+            ..Config::new()
+        }
     }
 
     /// Lets a node in this process wait for the pool's calls when it stops.

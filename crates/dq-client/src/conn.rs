@@ -12,6 +12,7 @@
 
 mod receipts;
 pub mod relay;
+mod terms;
 
 use std::io::{self, Read, Write};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -20,6 +21,7 @@ use std::time::{Duration, Instant};
 use dq_wire::batch::{Batch, Results};
 use dq_wire::codes::wire::LEADERSHIP_LOST;
 use dq_wire::header::response_type;
+use dq_wire::lease::Fence;
 use dq_wire::pages::{Notification, PageRequest, PageResponse};
 use dq_wire::receipts::{Resolve, WriteId};
 use dq_wire::{DecodeError, Header, Request, Response};
@@ -67,6 +69,10 @@ pub(crate) struct Conn {
     receipt: Option<Resolve>,
     /// Set for a connection of an embedded node.
     gate: Option<Arc<Gate>>,
+    /// What the commits of its SQL session depend on.
+    fence: Option<Box<Fence>>,
+    /// TERMS is sent with the next request.
+    owes_terms: bool,
 }
 
 /// How much of the next response has arrived.
@@ -245,6 +251,8 @@ impl Conn {
             next_receipt: None,
             receipt: None,
             gate: config.gate.clone(),
+            fence: None,
+            owes_terms: false,
         })
     }
 
@@ -376,6 +384,10 @@ impl Conn {
         for stmt in self.to_finalize.drain(..) {
             let finalize = Request::Finalize { db: 0, stmt };
             self.protocol.send_ignored(&finalize, &mut self.out);
+        }
+        if std::mem::take(&mut self.owes_terms) {
+            let terms = self.terms();
+            self.protocol.send_terms(&terms, false, &mut self.out);
         }
         let start = self.out.len();
         encode(&mut self.protocol, &mut self.out);

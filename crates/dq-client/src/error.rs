@@ -11,6 +11,7 @@ use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use dq_wire::codes::ROLLBACK_ADVICE;
 use dq_wire::codes::wire::{
     BUSY, CONSTRAINT, IOERR, LEADERSHIP_LOST, LEGACY_LEADERSHIP_LOST, LEGACY_NOT_LEADER,
     NOT_LEADER, NOTFOUND, PARSE,
@@ -19,6 +20,7 @@ use dq_wire::codes::wire::{
 use crate::obstacle::Obstacle;
 
 const NOT_COMMITTED: &str = "; the write was not committed";
+const MAYBE_COMMITTED: &str = "; an earlier attempt may have committed";
 
 /// The result type of this crate.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
@@ -35,7 +37,7 @@ pub enum ErrorKind {
     LeadershipLost,
     /// Another transaction holds a lock (`SQLITE_BUSY` and its extended codes).
     Busy,
-    /// A constraint was violated (`SQLITE_CONSTRAINT` and its extended codes).
+    /// A constraint was violated (`SQLITE_CONSTRAINT` and its extended codes). [`Error::constraint`] says which.
     Constraint,
     /// Any other error reported by the server, or SQL that the client refused to send.
     Sql,
@@ -73,6 +75,28 @@ pub enum Outcome {
     Done,
 }
 
+/// The constraint that a statement has violated; see [`Error::constraint`].
+///
+/// Columns are written as `table.column`, and several are separated by `, `.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum Constraint<'e> {
+    /// The primary key with these columns, or the rowid.
+    PrimaryKey(&'e str),
+    /// The unique constraint or index on these columns. An index on an expression appears as `index 'name'`.
+    Unique(&'e str),
+    /// The `NOT NULL` of this column.
+    NotNull(&'e str),
+    /// The `CHECK` with this name, or with this expression if it has no name.
+    Check(&'e str),
+    /// A foreign key. SQLite does not say which.
+    ForeignKey,
+    /// `RAISE` in a trigger. Its text is the error's [message](Error::message).
+    Trigger,
+    /// Any other, such as the type of a column in a `STRICT` table.
+    Other,
+}
+
 /// An error from a database or cluster operation.
 ///
 /// [`Error::kind`] tells you what went wrong, and [`Error::outcome`] whether the statement took effect.
@@ -83,6 +107,8 @@ pub struct Error {
     outcome: Outcome,
     /// Whether a leader has confirmed that a lost write was not committed.
     pub(crate) is_ruled_out: bool,
+    /// Set for the application's own I/O error, which says nothing about the cluster.
+    pub(crate) is_foreign: bool,
     /// Set when the transaction of the failed statement has been rolled back.
     rolled_back: Option<Arc<AtomicBool>>,
     message: String,
@@ -103,6 +129,34 @@ impl Error {
     /// Returns the extended SQLite or dqlite result code, or `None` if the error did not come from the server.
     pub fn sqlite_code(&self) -> Option<i32> {
         self.code
+    }
+
+    /// Returns the constraint that was violated, if that is the cause.
+    ///
+    /// ```
+    /// use dq_client::{Constraint, Error};
+    ///
+    /// fn is_email_taken(error: &Error) -> bool {
+    ///     error.constraint() == Some(Constraint::Unique("user.email"))
+    /// }
+    /// ```
+    pub fn constraint(&self) -> Option<Constraint<'_>> {
+        let code = self.code.filter(|_| self.kind == ErrorKind::Constraint)?;
+        let subject = self.message.split_once(" constraint failed: ");
+        let subject = subject.map_or("", |(_, subject)| subject);
+        let subject = (subject.trim_end_matches(MAYBE_COMMITTED)).trim_end_matches(ROLLBACK_ADVICE);
+        // The numbers of SQLite's extended codes.
+        Some(match code >> 8 {
+            1 => Constraint::Check(subject),
+            3 => Constraint::ForeignKey,
+            5 => Constraint::NotNull(subject),
+            6 | 10 => Constraint::PrimaryKey(subject),
+            // `ON DELETE RESTRICT` is implemented as a trigger.
+            7 if self.message.contains("FOREIGN KEY constraint failed") => Constraint::ForeignKey,
+            7 => Constraint::Trigger,
+            8 => Constraint::Unique(subject),
+            _ => Constraint::Other,
+        })
     }
 
     /// Returns whether the statement took effect, taking all of the call's attempts into account.
@@ -145,6 +199,7 @@ impl Error {
             code: None,
             outcome: Outcome::NotDone,
             is_ruled_out: false,
+            is_foreign: false,
             rolled_back: None,
             message: message.into(),
             source: None,
@@ -242,8 +297,7 @@ impl Error {
     pub(crate) fn after(mut self, earlier: &Error) -> Error {
         match (earlier.outcome(), self.outcome()) {
             (Outcome::Unknown, Outcome::NotDone | Outcome::Unknown) => {
-                let doubt = "; an earlier attempt may have committed";
-                self.message = self.message.replace(NOT_COMMITTED, doubt);
+                self.message = self.message.replace(NOT_COMMITTED, MAYBE_COMMITTED);
                 self.with_outcome(Outcome::Unknown)
             }
             // A server's own error speaks for itself, and `OR FAIL` may have kept rows.
@@ -279,15 +333,19 @@ impl Error {
     }
 
     /// Prefixes the message with the statement of [`Config::setup`](crate::Config::setup) that has failed.
-    pub(crate) fn in_setup(mut self, statement: &str) -> Error {
-        self.message = format!("`{statement}` of Config::setup: {}", self.message);
+    pub(crate) fn in_setup(self, statement: &str) -> Error {
+        self.during(&format!("`{statement}` of Config::setup"))
+    }
+
+    /// Prefixes the message with what was being done.
+    pub(crate) fn during(mut self, activity: &str) -> Error {
+        self.message = format!("{activity}: {}", self.message);
         self
     }
 
     /// Prefixes the message with a line number in the SQL.
-    pub(crate) fn at_line(mut self, line: usize) -> Error {
-        self.message = format!("line {line}: {}", self.message);
-        self
+    pub(crate) fn at_line(self, line: usize) -> Error {
+        self.during(&format!("line {line}"))
     }
 
     /// Corrects the outcome of an error that the application returned for a row, given that the row's statement has
@@ -336,6 +394,18 @@ fn classify(code: u64, message: &str) -> (ErrorKind, Outcome) {
             IOERR => (ErrorKind::Sql, Outcome::Unknown),
             _ => (ErrorKind::Sql, Outcome::NotDone),
         },
+    }
+}
+
+/// Lets a callback use `?` on its own I/O. The kind is [`ErrorKind::Io`], and the call is not retried.
+impl From<io::Error> for Error {
+    fn from(error: io::Error) -> Error {
+        let plain = Error::new(ErrorKind::Io, error.to_string());
+        Error {
+            is_foreign: true,
+            source: Some(error),
+            ..plain
+        }
     }
 }
 

@@ -96,7 +96,10 @@ impl Gate {
     }
 
     /// Admits a new call.
-    pub(crate) fn enter(self: &Arc<Gate>) -> Result<Pass> {
+    ///
+    /// # Errors
+    /// [`ErrorKind::Closed`] if the gate is closed, or in a forked child.
+    pub fn enter(self: &Arc<Gate>) -> Result<Pass> {
         self.check_process()?;
         let mut state = lock(&self.state);
         if let Some(message) = &state.refusal {
@@ -115,7 +118,7 @@ impl Gate {
 
 /// Keeps [`Gate::drain`] waiting until it is dropped.
 #[derive(Debug)]
-pub(crate) struct Pass(Arc<Gate>);
+pub struct Pass(Arc<Gate>);
 
 impl Drop for Pass {
     fn drop(&mut self) {

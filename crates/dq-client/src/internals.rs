@@ -19,6 +19,11 @@ pub mod gate {
     pub use crate::gate::*;
 }
 
+/// Leases for work on one instance.
+pub mod lease {
+    pub use crate::lease::*;
+}
+
 /// The client for programs that run their own SQLite.
 pub mod pages {
     pub use crate::pages::*;

@@ -157,6 +157,7 @@ mod gate;
 #[doc(hidden)]
 pub mod internals;
 mod leader;
+mod lease;
 mod lxd;
 mod migrate;
 mod names;
@@ -189,7 +190,7 @@ pub use dq_derive::FromRow;
 pub use dq_tls::{TlsConfig, TlsError};
 pub use dq_wire::Role;
 pub use dq_wire::rights::{Right, Rights};
-pub use error::{Error, ErrorKind, Outcome, Result};
+pub use error::{Constraint, Error, ErrorKind, Outcome, Result};
 pub use leader::Leader;
 pub use migrate::{MigrateError, Migration};
 pub use params::{Bindings, Named, Params};

@@ -43,6 +43,8 @@ pub struct Migration {
     /// unclear whether a `DROP TABLE` is meant to cascade, the migration is rejected before it runs and the error tells
     /// you which line to add. Adding it as the first line does not count as modifying an applied migration.
     ///
+    /// As in SQLite, rebuilding a table drops its triggers and indexes, so create them again in the same migration.
+    ///
     /// A migration is also rejected if it contains a statement that has no effect inside a transaction, or the "down"
     /// section of another tool's file format.
     pub sql: Cow<'static, str>,
@@ -225,6 +227,17 @@ impl fmt::Display for MigrateError {
     }
 }
 
+/// Keeps the kind and the outcome of the cause. A list that does not match the database becomes [`ErrorKind::Sql`].
+impl From<MigrateError> for Error {
+    fn from(error: MigrateError) -> Error {
+        match error {
+            MigrateError::Failed { name, error } => error.during(&format!("migration {name}")),
+            MigrateError::Unreadable(error) => error.during("table dq_migration"),
+            mismatch => Error::new(ErrorKind::Sql, mismatch.to_string()),
+        }
+    }
+}
+
 impl std::error::Error for MigrateError {
     fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
         match self {
@@ -286,6 +299,7 @@ impl Pool {
             session.prevent_reuse();
             // The watchdog and TCP keepalives still end the wait for a leader that is gone.
             session.conn().set_timeout(None)?;
+            session.conn().limit_lock_waits();
             let is_this = |(name, _): &(String, String)| *name == migration.name;
             match configure_session(session, plan, &migration.sql) {
                 Ok(is_off) => checks.set(is_off),

@@ -532,6 +532,11 @@ impl Pool {
     fn begin(&self, conn: Conn) -> Result<Session> {
         let config = self.config();
         let mut session = Session::open(conn, &self.inner.database, config.read_only)?;
+        match &config.fence {
+            _ if config.read_only => {}
+            Some(fence) => session.conn().set_fence(fence)?,
+            None => session.conn().limit_lock_waits(),
+        }
         if let Some(sql) = &config.setup {
             session.set_up(sql)?;
         }

@@ -25,6 +25,7 @@ use dq_wire::header::response_type;
 use dq_wire::pages::{LogPosition, PageRequest, message_type};
 use dq_wire::receipts::{self, Resolve};
 use dq_wire::rights::Restrict;
+use dq_wire::terms::Terms;
 use dq_wire::{DecodeError, Header, PROTOCOL_V1, Request, Response, WORD};
 
 /// Maximum size of a response body in bytes: the largest that C dqlite can send.
@@ -137,6 +138,12 @@ impl Protocol {
     /// Like [`Protocol::send`], for RESTRICT.
     pub(crate) fn send_restrict(&mut self, request: &Restrict, out: &mut Vec<u8>) {
         self.expect(Expected::One(response_type::EMPTY), true);
+        request.encode(out);
+    }
+
+    /// Like [`Protocol::send`], for TERMS. The response is skipped unless it `is_wanted`.
+    pub(crate) fn send_terms(&mut self, request: &Terms, is_wanted: bool, out: &mut Vec<u8>) {
+        self.expect(Expected::One(response_type::EMPTY), is_wanted);
         request.encode(out);
     }
 

@@ -28,6 +28,7 @@ impl RetryOn {
     pub fn allows(self, error: &Error, is_idempotent: bool) -> bool {
         use ErrorKind::{Busy, Closed, Io, LeadershipLost, NoLeader, NotLeader, Timeout};
         let is_safe = match error.outcome() {
+            _ if error.is_foreign => false,
             Outcome::NotDone => true,
             Outcome::Unknown => is_idempotent,
             Outcome::Done => false,

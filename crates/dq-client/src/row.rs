@@ -18,6 +18,11 @@ impl<'r> Row<'r> {
         Row { batch, index }
     }
 
+    #[inline]
+    pub(crate) fn source(&self) -> (&'r Batch, usize) {
+        (self.batch, self.index)
+    }
+
     /// Returns the columns of the result.
     pub fn columns(&self) -> &'r [Column] {
         &self.batch.columns

@@ -5,12 +5,14 @@
 
 #![deny(unsafe_code)]
 
+pub mod clock;
 pub mod disk;
 pub mod file;
 pub mod fork;
 pub mod hash;
 pub mod memory;
 pub mod signals;
+pub mod sockets;
 pub mod spill;
 pub mod task;
 

@@ -12,15 +12,15 @@ use std::time::Duration;
 
 use dq_client::internals::local::{self, Owned, blocking};
 use dq_client::{
-    AsyncConnection, AsyncPool, AsyncTransaction, Batch, BatchResults, Done, Error, ErrorKind,
-    FromRow, MigrateError, Migration, Params, Result,
+    AsyncConnection, AsyncPool, AsyncTransaction, Batch, BatchResults, DatabaseInfo, Done, Error,
+    ErrorKind, FromRow, MigrateError, Migration, Params, Pool, Result,
 };
 use tokio::task::coop;
 
 use crate::freshness::Need;
 use crate::handle::ready::POLL_INTERVAL;
 use crate::handle::{Node, NodeBuilder, StartError, StopError};
-use crate::reader::{CancelOnDrop, Changes, Reader, Watch, is_too_long};
+use crate::reader::{CancelOnDrop, Changes, Reader, RowStream, Watch, is_too_long};
 
 /// A database in the cluster. Reads run in this process and writes run on the leader. Created by [`Node::database`].
 ///
@@ -117,32 +117,42 @@ use crate::reader::{CancelOnDrop, Changes, Reader, Watch, is_too_long};
 /// }
 /// ```
 ///
-/// # Periodic work on one instance
+/// # An outbox
 ///
-/// Keep the schedule in a table:
+/// To pass changes on to another system, let a trigger record them in the same transaction:
 ///
 /// ```sql
-/// CREATE TABLE job (name TEXT PRIMARY KEY, seconds INTEGER NOT NULL, due INTEGER NOT NULL);
-/// INSERT INTO job VALUES ('send reminders', 3600, 0);
+/// CREATE TABLE outbox (id INTEGER PRIMARY KEY AUTOINCREMENT, change TEXT NOT NULL);
+/// CREATE TRIGGER balance_changed AFTER UPDATE OF balance ON account BEGIN
+///     INSERT INTO outbox (change) VALUES (json_object('id', new.id, 'balance', new.balance));
+/// END;
 /// ```
 ///
-/// Let every instance try to claim the job on a timer, say once a minute. When the job is due, the `UPDATE` changes a row for only
-/// one of them.
+/// A migration that rebuilds a table drops its triggers, as in SQLite, so it has to create them again. One instance at a time sends
+/// the rows on. After a failover, some may be sent twice, which the receiver can tell by their ids.
 ///
 /// ```rust
-/// use dq_server::Database;
+/// use dq_server::Node;
 /// use dq_server::dq_client::Result;
 ///
-/// /// Returns whether this instance should run the job now.
-/// async fn claim(db: &Database, job: &str) -> Result<bool> {
-///     let sql = "UPDATE job SET due = unixepoch() + seconds WHERE name = ? AND due <= unixepoch()";
-///     Ok(db.execute(sql, (job,)).await?.rows_affected == 1)
+/// /// Sends each change at least once, in order. Spawn it on every instance.
+/// async fn relay(node: &Node, send: impl AsyncFn(i64, &str) -> Result<()>) -> Result<()> {
+///     node.single("outbox", async |lease| {
+///         let db = lease.database("bank")?;
+///         let mut oldest = db.watch("SELECT id, change FROM outbox ORDER BY id LIMIT 500", ())?;
+///         loop {
+///             let changes: Vec<(i64, String)> = oldest.next().await?;
+///             for (id, change) in &changes {
+///                 send(*id, change).await?;
+///             }
+///             if let Some((last, _)) = changes.last() {
+///                 db.idempotent().execute("DELETE FROM outbox WHERE id <= ?", (last,)).await?;
+///             }
+///         }
+///     })
+///     .await
 /// }
 /// ```
-///
-/// A run is skipped if its instance crashes after the claim. It may also be skipped if the claim's outcome is `Unknown`. A run that takes
-/// longer than the period can overlap with the next. Do not pick the instance by `status().leading`: during a partition, that can be true
-/// on two instances for several seconds.
 #[derive(Debug, Clone)]
 pub struct Database {
     reader: AsyncReader,
@@ -150,6 +160,13 @@ pub struct Database {
 }
 
 impl Database {
+    pub(crate) fn new(reader: Reader, leader: Pool) -> Database {
+        Database {
+            reader: reader.into(),
+            leader: leader.into(),
+        }
+    }
+
     /// Returns a reader of this node's copy. On leaders and followers alike, its queries see every write acknowledged
     /// before they started.
     pub fn read(&self) -> &AsyncReader {
@@ -278,6 +295,22 @@ impl AsyncReader {
     #[must_use = "this reader stays as it is"]
     pub fn timeout(&self, timeout: Duration) -> AsyncReader {
         self.reader.timeout(timeout).into()
+    }
+
+    /// Returns a reader whose queries all see the same version of the database; see [`Reader::snapshot`].
+    ///
+    /// # Errors
+    /// As [`Reader::snapshot`].
+    pub async fn snapshot(&self) -> Result<AsyncReader> {
+        Ok(self.reader.snapshot_async().await?.into())
+    }
+
+    /// Starts one statement, and returns its rows as a stream. The query stays at most a few megabytes ahead of you, so a result of any
+    /// size takes little memory.
+    ///
+    /// Until it ends or is dropped, the stream has a thread, and keeps its version as a [snapshot](Reader::snapshot) does.
+    pub fn stream<T: FromRow>(&self, sql: &str, params: impl Params) -> RowStream<T> {
+        RowStream::start(&self.reader, sql, local::owned(sql, &params))
     }
 
     /// Watches a query; see [`Reader::watch`].
@@ -436,8 +469,7 @@ impl Node {
             }
         }
         loop {
-            let node = self.clone();
-            if blocking(move || node.missing_voters()).await?? == 0 {
+            if self.on_blocking_thread(Node::missing_voters).await? == 0 {
                 return Ok(());
             }
             local::clock::sleep(POLL_INTERVAL).await;
@@ -451,10 +483,38 @@ impl Node {
     /// # Errors
     /// The name is not a valid database name, or the node has stopped.
     pub fn database(&self, name: &str) -> Result<Database> {
-        Ok(Database {
-            reader: self.reader(name)?.into(),
-            leader: self.pool(name).into(),
-        })
+        Ok(Database::new(self.reader(name)?, self.pool(name)))
+    }
+
+    /// The async version of [`Node::databases`].
+    ///
+    /// Requires the `tokio` feature.
+    ///
+    /// # Errors
+    /// As [`Node::databases`].
+    pub async fn databases_async(&self) -> Result<Vec<DatabaseInfo>> {
+        self.on_blocking_thread(Node::databases).await
+    }
+
+    /// The async version of [`Node::delete_database`]. Dropping the future does not cancel it.
+    ///
+    /// Requires the `tokio` feature.
+    ///
+    /// # Errors
+    /// As [`Node::delete_database`].
+    pub async fn delete_database_async(&self, name: &str) -> Result<()> {
+        let name = name.to_owned();
+        (self.on_blocking_thread(move |node| node.delete_database(&name))).await
+    }
+
+    async fn on_blocking_thread<T: Send + 'static>(
+        &self,
+        call: impl FnOnce(&Node) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        // A forked child may wait for ever for a blocking thread.
+        self.readers().shared().gate.check_process()?;
+        let node = self.clone();
+        blocking(move || call(&node)).await?
     }
 
     /// The async version of [`Node::stop`]. Dropping a node instead would block the thread until it has stopped.

@@ -87,9 +87,11 @@
 //! |---|---|
 //! | Start a node, with peers and TLS | [`NodeBuilder`] |
 //! | Start a node for a test | [`Node::temporary`] |
-//! | Test what happens when the leader is lost | [`TemporaryCluster`] |
+//! | Test what happens when the leader is lost or cut off | [`TemporaryCluster`] |
 //! | Write, read, migrate the schema, and watch a query | [`Database`] |
 //! | Do the same without tokio | [`Node::pool`] and [`Node::reader`] |
+//! | Run a job on exactly one instance | `Node::single` |
+//! | List and delete databases | [`Node::databases`] and [`Node::delete_database`] |
 //! | Add SQL functions | [`NodeBuilder::extension`] |
 //! | Save memory and locking, if nothing else in the program uses SQLite | [`use_sqlite_exclusively`], before the node starts |
 //! | Answer health checks | `Node::ready` or [`Node::wait_ready`] for readiness, and [`Node::is_finished`] for liveness |
@@ -157,6 +159,8 @@ mod node;
 mod offline;
 mod reader;
 mod repair;
+#[cfg(feature = "tokio")]
+mod single;
 mod sql;
 mod statement_lru;
 mod transaction;
@@ -173,9 +177,11 @@ pub use handle::{Node, NodeBuilder, StartCause, StartError, StopError, Temporary
 pub use io::net::listener::BindAddr;
 pub use metrics::Metrics;
 pub use node::Status;
-#[cfg(feature = "tokio")]
-pub use reader::WatchStream;
 pub use reader::{Changes, Interrupter, Reader, Watch};
+#[cfg(feature = "tokio")]
+pub use reader::{RowStream, WatchStream};
+#[cfg(feature = "tokio")]
+pub use single::Lease;
 
 /// Compiles the example in the crate's README.
 #[cfg(all(doctest, feature = "tokio"))]

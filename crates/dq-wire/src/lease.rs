@@ -1,4 +1,6 @@
-//! The leases of `dq-server exec --single` and of `dq_sqlite::lock`, as far as a leader has to know them.
+//! The leases of `dq-server exec --single`, `Node::single` and `dq_sqlite::lock`, as far as a leader has to know them.
+
+use crate::codec::{DecodeError, Reader, put_blob};
 
 /// The database with the table `lease`.
 pub const DATABASE: &str = ".dq-leases";
@@ -23,4 +25,16 @@ pub struct Fence {
     pub lease: Vec<u8>,
     /// The instance that commits.
     pub holder: Vec<u8>,
+}
+
+impl Fence {
+    pub(crate) fn decode(reader: &mut Reader<'_>) -> Result<Fence, DecodeError> {
+        let (lease, holder) = (reader.blob()?.to_vec(), reader.blob()?.to_vec());
+        Ok(Fence { lease, holder })
+    }
+
+    pub(crate) fn encode(&self, out: &mut Vec<u8>) {
+        put_blob(out, &self.lease);
+        put_blob(out, &self.holder);
+    }
 }

@@ -82,6 +82,7 @@ pub mod rights;
 pub mod rows;
 pub mod sql;
 pub mod sqlite_header;
+pub mod terms;
 pub mod tick;
 pub mod tuple;
 pub mod value;

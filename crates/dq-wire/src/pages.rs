@@ -5,7 +5,7 @@
 
 use std::num::NonZeroU64;
 
-use crate::codec::{DecodeError, Reader, put_blob, put_u32, put_u64};
+use crate::codec::{DecodeError, Reader, put_u32, put_u64};
 use crate::command::PAGE_SIZE;
 use crate::header::{Header, begin_message, finish_message};
 use crate::lease::{FENCES_MAX, Fence};
@@ -354,8 +354,7 @@ impl<'a> PageRequest<'a> {
                     put_u64(out, next.get());
                 }
                 for fence in fences {
-                    put_blob(out, &fence.lease);
-                    put_blob(out, &fence.holder);
+                    fence.encode(out);
                 }
                 message_type::COMMIT
             }
@@ -480,8 +479,7 @@ fn read_fences(r: &mut Reader<'_>) -> Result<Vec<Fence>, DecodeError> {
         if fences.len() == FENCES_MAX {
             return Err(r.malformed("number of fences", 0));
         }
-        let (lease, holder) = (r.blob()?.to_vec(), r.blob()?.to_vec());
-        fences.push(Fence { lease, holder });
+        fences.push(Fence::decode(r)?);
     }
     Ok(fences)
 }

@@ -520,7 +520,8 @@ const FORMAT_STATUS: u64 = 114;
 /// The format word of [`Request::Statements`].
 const FORMAT_STATEMENTS: u64 = 115;
 
-/// The format word of [`Request::Handover`]. 116 is that of [`Restrict`](crate::rights::Restrict).
+/// The format word of [`Request::Handover`]. 116 is that of [`Restrict`](crate::rights::Restrict), and 118 that of
+/// [`Terms`](crate::terms::Terms).
 const FORMAT_HANDOVER: u64 = 117;
 
 /// Checks that the request type supports the schema. CONNECT leaves the client protocol, so its schema is ignored.

@@ -133,3 +133,16 @@ async fn changes_reach_a_follower_before_the_clock_jumps() -> Result<()> {
     }
     Ok(())
 }
+
+#[tokio::test(start_paused = true)]
+async fn free_lease_and_stream_hold_the_clock() -> Result<()> {
+    let node = Node::temporary().expect("it starts");
+    open(&node).await?;
+    let call = node.single("job", async |lease| {
+        let mut rows = lease.database("d")?.read().stream::<i64>(COUNT, ());
+        rows.next().await.expect("there is a row")
+    });
+    let count = time::timeout(HOUR, call).await;
+    assert_eq!(count.expect("the clock does not jump")?, 0);
+    Ok(())
+}

@@ -94,6 +94,41 @@ impl LocalRow {
     }
 }
 
+/// Copies of rows, for another thread to convert. Their memory can be reused.
+#[derive(Debug, Default)]
+pub struct LocalRows(LocalRow);
+
+impl LocalRows {
+    /// Appends a row of the same result as the others.
+    #[inline]
+    pub fn push(&mut self, row: &Row<'_>) {
+        let (from, index) = row.source();
+        if self.0.0.rows == 0 {
+            self.0.0.columns = Arc::clone(&from.columns);
+        }
+        (0..from.columns.len()).for_each(|column| self.0.push(from.value(index, column)));
+        self.0.0.rows += 1;
+    }
+
+    /// Returns a row by its position.
+    #[inline]
+    pub fn get(&self, index: usize) -> Option<Row<'_>> {
+        (index < self.0.0.rows).then(|| Row::new(&self.0.0, index))
+    }
+
+    /// Returns the memory that the rows use, in bytes.
+    #[inline]
+    pub fn bytes(&self) -> usize {
+        self.0.0.body.len() + size_of_val(&self.0.0.cells[..])
+    }
+
+    /// Removes all rows.
+    pub fn clear(&mut self) {
+        self.0.clear();
+        self.0.0.rows = 0;
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -26,7 +26,13 @@ pub use dq_wire::ValueRef;
 
 use crate::error::{Error, ErrorKind, Result};
 
-/// An owned SQL value.
+/// An owned SQL value. It converts from numbers, text, bytes and their `Option`s, for parameters that are chosen at run time:
+///
+/// ```
+/// # use dq_client::Value;
+/// let values: Vec<Value> = vec![7.into(), "home".into(), None::<f64>.into()];
+/// assert_eq!(values, [Value::Integer(7), Value::Text("home".to_owned()), Value::Null]);
+/// ```
 #[derive(Debug, Clone, PartialEq)]
 pub enum Value {
     /// NULL.

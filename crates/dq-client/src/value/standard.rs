@@ -65,6 +65,62 @@ plain! {
     Vec<u8>: |blob| Parameter::Owned(Value::Blob(blob));
 }
 
+/// Implements `From` for `Value`.
+macro_rules! owned {
+    ($($variant:ident: $($t:ty),*;)*) => {$($(
+        impl From<$t> for Value {
+            fn from(value: $t) -> Value {
+                Value::$variant(value.into())
+            }
+        }
+    )*)*};
+}
+
+owned! {
+    Integer: i8, i16, i32, i64, u8, u16, u32;
+    Bool: bool;
+    Text: String, &String, &str;
+    Blob: Vec<u8>, &[u8];
+}
+
+/// Implements `TryFrom` for `Value`, for integers that may not fit.
+macro_rules! wide {
+    ($($t:ty),*) => {$(
+        impl TryFrom<$t> for Value {
+            type Error = ConversionError;
+
+            fn try_from(n: $t) -> Result<Value> {
+                Value::from_value(n.to_value()?.to_wire()?)
+            }
+        }
+    )*};
+}
+
+wide!(isize, u64, usize);
+
+/// NaN becomes NULL, as in SQLite.
+impl From<f64> for Value {
+    fn from(x: f64) -> Value {
+        if x.is_nan() {
+            Value::Null
+        } else {
+            Value::Real(x)
+        }
+    }
+}
+
+impl From<f32> for Value {
+    fn from(x: f32) -> Value {
+        f64::from(x).into()
+    }
+}
+
+impl<T: Into<Value>> From<Option<T>> for Value {
+    fn from(value: Option<T>) -> Value {
+        value.map_or(Value::Null, Into::into)
+    }
+}
+
 impl ToValue for f64 {
     fn to_value(&self) -> Result<Parameter<'_>> {
         Ok((*self).into())

@@ -4,7 +4,7 @@ use std::mem::{forget, take};
 use std::os::unix::net::UnixListener;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use crossbeam_channel::Sender;
 use dq_client::Pool;
@@ -29,10 +29,12 @@ pub(crate) use start::open_file_limit;
 pub use temporary_cluster::TemporaryCluster;
 
 mod builder;
+mod databases;
 mod error;
 mod heal;
 pub(crate) mod load;
 pub mod page_memory;
+mod partition;
 mod protection;
 pub(crate) mod ready;
 mod start;
@@ -204,7 +206,8 @@ impl Node {
     /// hands its vote to a standby that has caught up, and becomes a standby itself.
     ///
     /// The application's own calls finish first, on a follower too. The node's pools refuse new calls with `Closed`, and
-    /// it waits up to 5 s for those in progress and for connections that are checked out.
+    /// it waits up to 5 s for those in progress and for connections that are checked out. Before that, it cancels the work of
+    /// `Node::single`, and hands its leases over.
     ///
     /// Then other clients' requests are rejected with code 10250 (not executed), their writes in flight are committed and
     /// acknowledged, and connections and the log are closed. An idle node stops in milliseconds. It waits at most 5 s for
@@ -253,9 +256,15 @@ impl Running {
         if self.exit.is_set() {
             return;
         }
-        let gate = &self.readers.shared().gate;
-        gate.close("the node is stopping");
-        if !gate.drain(OWN_CALLS) {
+        let (shared, why, began) = (
+            self.readers.shared(),
+            "the node is stopping",
+            Instant::now(),
+        );
+        #[cfg(feature = "tokio")]
+        shared.keepers.close(why).drain(OWN_CALLS / 2);
+        shared.gate.close(why);
+        if !shared.gate.drain(OWN_CALLS.saturating_sub(began.elapsed())) {
             log::warn!(
                 "node {}: its pools are still in use after {OWN_CALLS:?}, stopping anyway",
                 self.id

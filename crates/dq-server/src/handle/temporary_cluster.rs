@@ -1,6 +1,6 @@
 //! A throwaway cluster for an application's failover tests.
 
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -8,10 +8,12 @@ use dq_client::{Error, ErrorKind, Member, Result, Role};
 use dq_os::lock;
 use tempfile::TempDir;
 
+use super::partition::Network;
 use super::temporary::{any_port, directory};
 use super::{Node, NodeBuilder, StartError};
 use crate::config::RoleTargets;
 use crate::io::mailbox::Mail;
+use crate::io::net::dial::PlainDialer;
 use crate::io::net::listener::BoundSocket;
 
 /// How long a cluster gets to form, or to elect a leader. Both take milliseconds, unless the machine is overloaded.
@@ -22,7 +24,7 @@ const DETECTOR_TIMEOUT: Duration = Duration::from_secs(2);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// A cluster of real nodes in this process, for tests of failover. The nodes use a temporary directory and free loopback
+/// A cluster of real nodes in this process, for tests of failover and partitions. The nodes use a temporary directory and free loopback
 /// ports, so tests can run in parallel. Dropping the cluster stops them, even if clones of their handles still exist, and
 /// removes the directory.
 ///
@@ -46,6 +48,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(2);
 #[derive(Debug)]
 pub struct TemporaryCluster {
     slots: Vec<Slot>,
+    network: Arc<Network>,
     dir: TempDir,
 }
 
@@ -84,13 +87,19 @@ impl TemporaryCluster {
             let message = "a cluster needs at least one node";
             return Err(StartError::Config(message.to_owned()));
         }
-        let (slots, dir) = (Vec::new(), directory()?);
-        let mut cluster = TemporaryCluster { slots, dir };
+        let mut cluster = TemporaryCluster {
+            slots: Vec::new(),
+            network: Arc::default(),
+            dir: directory()?,
+        };
         for index in 0..size {
             let port = any_port()?;
             let builder = Node::builder(cluster.dir.path().join(index.to_string()));
             let builder = settings(index, builder.address(port.local_addr().to_string()));
+            let plain = builder.dialer.clone().unwrap_or(Arc::new(PlainDialer));
+            let builder = builder.dialer(cluster.network.dialer(index, plain));
             let slot = Slot::start(index, builder, port)?;
+            (cluster.network.add(index, &slot.node())).map_err(StartError::Io)?;
             cluster.slots.push(slot);
         }
         let formed = cluster.form();
@@ -112,18 +121,19 @@ impl TemporaryCluster {
         Ok(node)
     }
 
-    /// Returns the number of the node that leads. During an election, it waits for the result.
+    /// Returns the number of the node that leads. During an election, it waits for the result. A node that is cut off does not count.
     ///
     /// # Errors
-    /// `NoLeader` if no majority of the voters is running, or none of them leads after a minute.
+    /// `NoLeader` if no majority of the voters is running and connected, or none of them leads after a minute.
     pub fn leader(&self) -> Result<usize> {
         self.slots[0].node().0.check_process()?;
         let began = Instant::now();
         loop {
-            let running = (0..self.slots.len()).filter_map(|at| Some((at, self.node(at).ok()?)));
+            let connected = (0..self.slots.len()).filter(|at| !self.network.is_cut_off(*at));
+            let running = connected.filter_map(|at| Some((at, self.node(at).ok()?)));
             let running = Vec::from_iter(running);
             if !(running.iter()).any(|(_, node)| has_majority(node, &running)) {
-                let message = "there is no leader, because no majority of the voters is running";
+                let message = "there is no leader, because no majority of the voters is running and connected";
                 return Err(Error::new(ErrorKind::NoLeader, message));
             }
             // A deposed leader may not know it yet.
@@ -172,7 +182,51 @@ impl TemporaryCluster {
             return Err(StartError::Config(message));
         }
         *node = slot.builder.clone().start()?;
+        self.network.add(index, &node).map_err(StartError::Io)?;
         Ok(node.clone())
+    }
+
+    /// Cuts a node off from the others and from outside clients, until it is [healed](TemporaryCluster::heal), even if it is restarted.
+    /// The node keeps running, and its own handles still reach it.
+    ///
+    /// As in a real partition, packets are lost without any notice, and calls fail when their timeouts or those of TCP run out. It needs no
+    /// privileges. Cutting a node off again changes nothing.
+    ///
+    /// # Errors
+    /// `Closed` if there is no such node. `Unsupported` on systems other than Linux.
+    pub fn cut_off(&self, index: usize) -> Result<()> {
+        let node = self
+            .node(index)
+            .ok()
+            .filter(|_| !self.network.is_cut_off(index));
+        if node.and_then(|it| it.status()).is_some_and(|it| it.leading) {
+            self.await_detectors();
+        }
+        self.set_cut_off(index, true)?;
+        // A connection can be reached only once it is accepted, which a node has done when it responds.
+        for slot in &self.slots {
+            slot.node().status();
+        }
+        self.set_cut_off(index, true)
+    }
+
+    /// Connects a node again, if it is [cut off](TemporaryCluster::cut_off). It does not wait until the node has caught up.
+    ///
+    /// # Errors
+    /// `Closed` if there is no such node.
+    pub fn heal(&self, index: usize) -> Result<()> {
+        self.set_cut_off(index, false)
+    }
+
+    fn set_cut_off(&self, index: usize, is_cut_off: bool) -> Result<()> {
+        let slot = self.slot(index);
+        let slot = slot.map_err(|message| Error::new(ErrorKind::Closed, message))?;
+        slot.node().0.check_process()?;
+        let set = self.network.set_cut_off(index, is_cut_off);
+        set.map_err(|error| {
+            let message = format!("cannot change the connections of node {index}: {error}");
+            Error::new(ErrorKind::Unsupported, message)
+        })
     }
 
     fn slot(&self, index: usize) -> Result<&Slot, String> {
@@ -214,10 +268,11 @@ impl TemporaryCluster {
     /// or a start, which would otherwise leave the failover to Raft's timeout of several seconds.
     fn await_detectors(&self) {
         let began = Instant::now();
-        let awaits = |slot: &Slot| slot.node().0.mailbox.ask(Mail::AwaitsHeartbeat).recv();
-        while began.elapsed() < DETECTOR_TIMEOUT
-            && self.slots.iter().any(|it| awaits(it) == Ok(true))
-        {
+        let awaits = |(index, slot): (usize, &Slot)| {
+            !self.network.is_cut_off(index)
+                && slot.node().0.mailbox.ask(Mail::AwaitsHeartbeat).recv() == Ok(true)
+        };
+        while began.elapsed() < DETECTOR_TIMEOUT && self.slots.iter().enumerate().any(awaits) {
             thread::sleep(POLL_INTERVAL);
         }
     }

@@ -169,6 +169,22 @@ impl Connection {
         self.finish(sql, params, pace, take)
     }
 
+    /// Runs a statement on the version of a snapshot.
+    pub(super) fn read_version(
+        &mut self,
+        pin: Version,
+        sql: &str,
+        params: &Bindings<'_>,
+        pace: Pace,
+        take: Take<'_>,
+    ) -> Outcome {
+        self.reader_pin.begin_at(pin.clone());
+        self.see_schema(&pin);
+        let write = Write::None;
+        self.db.grant(Access { pin, write });
+        self.finish(sql, params, pace, take)
+    }
+
     /// Runs a statement on a head, whose pages may each wait for this long.
     pub(super) fn read_head(
         &mut self,
@@ -236,13 +252,10 @@ impl Connection {
         }
         self.end();
         match outcome {
-            Err(_) if self.reader_pin.is_outdated() => Err(Error::failure(
-                SNAPSHOT_TOO_OLD.code,
-                SNAPSHOT_TOO_OLD.message.as_bytes(),
-            )),
+            Err(_) if self.reader_pin.is_outdated() => Err(too_old()),
             Ok(_) if in_transaction => Err(Error::failure(
                 ERROR,
-                b"a reader has no transactions: each query reads one version of the database",
+                b"a reader has no transactions: for several queries on one version of the database, take a `snapshot`",
             )),
             outcome => outcome,
         }
@@ -479,6 +492,15 @@ fn rows(prepared: &mut Prepared, take: Take<'_>) -> Outcome {
 /// Returns the error for a read that has to move from a task's thread to a blocking thread.
 pub(super) fn too_long() -> Error {
     Error::failure(INTERRUPTED, b"interrupted")
+}
+
+/// Returns the error for a read whose version the event loop has taken away.
+pub(super) fn too_old() -> Error {
+    let message = format!(
+        "{}: the pages that writes have replaced since exceed NodeBuilder::old_pages_memory",
+        SNAPSHOT_TOO_OLD.message
+    );
+    Error::failure(SNAPSHOT_TOO_OLD.code, message.as_bytes())
 }
 
 /// Returns whether a read failed with [`too_long`].

@@ -17,7 +17,7 @@
 //! - The version is pinned after the event loop confirms the read, so it is recent enough.
 //! - A query never sees state that earlier queries left on its connection.
 //!
-//! Readers cannot write, and have no multi-statement transactions.
+//! Readers cannot write. Instead of transactions, they have snapshots (`snapshot.rs`).
 
 use std::fmt;
 use std::sync::{Arc, OnceLock};
@@ -25,7 +25,7 @@ use std::time::Duration;
 
 use dq_client::internals::pages::PageClient;
 use dq_client::internals::{PoolGroup, Roster, local};
-use dq_client::{Column, Config, ErrorKind, FromRow, NodeStore, Params, Pool, Result, Row};
+use dq_client::{Column, Config, Error, ErrorKind, FromRow, NodeStore, Params, Pool, Result, Row};
 use dq_os::lock;
 
 pub use changes::Changes;
@@ -37,7 +37,10 @@ pub(crate) use interrupter::CancelOnDrop;
 pub use interrupter::Interrupter;
 use mail::ReaderMail;
 use pools::OwnNode;
+#[cfg(feature = "tokio")]
+pub use row_stream::RowStream;
 use shared::{Database, Shared};
+use snapshot::Snapshot;
 #[cfg(feature = "tokio")]
 pub use stream::WatchStream;
 #[cfg(feature = "tokio")]
@@ -47,6 +50,7 @@ pub use watch::Watch;
 use crate::freshness::Need;
 use crate::handle::open_file_limit;
 use crate::in_flight::Head;
+use crate::node::request::open::check_name;
 
 mod allowance;
 mod changes;
@@ -63,7 +67,10 @@ mod point_read;
 pub(crate) mod pools;
 pub(crate) mod registry;
 mod result_hash;
+#[cfg(feature = "tokio")]
+mod row_stream;
 pub(crate) mod shared;
+mod snapshot;
 #[cfg(feature = "tokio")]
 mod stream;
 #[cfg(feature = "tokio")]
@@ -122,6 +129,8 @@ pub struct Reader {
     pace: Pace,
     /// The version on which a task's read has been admitted already.
     head: Option<Head>,
+    /// The version that all its queries read.
+    snapshot: Option<Arc<Snapshot>>,
     leader: Pool,
 }
 
@@ -156,8 +165,12 @@ impl Readers {
 
     /// See [`Node::pool`](crate::Node::pool).
     pub(crate) fn pool(&self, database: &str) -> Pool {
-        self.pools()
-            .pool(Config::clone(&self.config), database.as_bytes())
+        self.pools().pool(self.config(), database.as_bytes())
+    }
+
+    /// Returns the settings of the node's pools.
+    pub(crate) fn config(&self) -> Config {
+        Config::clone(&self.config)
     }
 
     /// Returns the group of the pools in this node's process.
@@ -195,6 +208,7 @@ impl Readers {
     /// # Errors
     /// The name is not valid for a database, or the node has stopped.
     pub fn open(&self, database: &str) -> Result<Reader> {
+        check_name(database.as_bytes())?;
         let found = self.database(database)?;
         Reader::open(self.shared.clone(), found, self.pool(database))
     }
@@ -210,7 +224,7 @@ impl Readers {
 }
 
 impl Reader {
-    /// Creates a reader and makes sure that it has a connection, which fails if SQLite rejects the name.
+    /// Creates a reader and makes sure that it has a connection, which fails if the setup does.
     fn open(shared: Arc<Shared>, database: Arc<Database>, leader: Pool) -> Result<Reader> {
         let reader = Reader {
             shared,
@@ -220,6 +234,7 @@ impl Reader {
             interrupter: None,
             pace: Pace::Free,
             head: None,
+            snapshot: None,
             leader,
         };
         reader.keep(reader.connection()?);
@@ -323,6 +338,26 @@ impl Reader {
         self.read(sql, &params, &mut f)
     }
 
+    /// Like [`Reader::for_each`], for a callback with an error type of its own.
+    ///
+    /// # Errors
+    /// The error of `f`, which ends the statement, or as [`Reader::query`].
+    pub fn try_for_each<E: From<Error>>(
+        &self,
+        sql: &str,
+        params: impl Params,
+        mut f: impl FnMut(&Row<'_>) -> Result<(), E>,
+    ) -> Result<Arc<[Column]>, E> {
+        let mut own = None;
+        let outcome = self.for_each(sql, params, |row| {
+            f(row).map_err(|error| {
+                own = Some(error);
+                Error::new(ErrorKind::Closed, "the callback has failed")
+            })
+        });
+        own.map_or_else(|| Ok(outcome?), Err)
+    }
+
     /// Runs one statement and returns its only row.
     ///
     /// # Errors
@@ -355,7 +390,11 @@ impl Reader {
     /// stopped. `Sql`: the statement can never return rows, because it writes, has a syntax error or is not a single
     /// query. Other query errors, such as a missing table, are delivered as results of the watch.
     pub fn watch(&self, sql: &str, params: impl Params) -> Result<Watch> {
-        Watch::new(self, sql, &params)
+        let live = Reader {
+            snapshot: None,
+            ..self.clone()
+        };
+        Watch::new(&live, sql, &params)
     }
 
     /// Subscribes to the changes that this node applies to the database from now on.
@@ -398,7 +437,8 @@ impl Reader {
     /// Returns whether a query runs here without waiting for another node.
     #[cfg(feature = "tokio")]
     pub(crate) fn stays_local(&self) -> bool {
-        self.need == Need::Any && self.shared.admit(Need::Any) == crate::freshness::Verdict::Now
+        let is_admitted = || self.shared.admit(Need::Any) == crate::freshness::Verdict::Now;
+        self.snapshot.is_some() || self.need == Need::Any && is_admitted()
     }
 
     /// Returns a local reader that reads this head, if there is one.
@@ -413,15 +453,22 @@ impl Reader {
     /// Waits until [`Reader::on`] is fresh enough for this reader, and returns its argument.
     #[cfg(feature = "tokio")]
     pub(crate) async fn confirmed(&self) -> Result<Option<Head>> {
+        if self.snapshot.is_some() {
+            return Ok(None);
+        }
         let database = Some(&self.database.name[..]);
         let head = (self.shared)
             .wait_to_read_async(database, self.need, self.timeout)
             .await?;
+        self.check_has_data().map(|()| head)
+    }
+
+    fn check_has_data(&self) -> Result<()> {
         if self.is_sent_away() {
             let message = "this node does not replicate data";
-            return Err(dq_client::Error::new(ErrorKind::Unsupported, message));
+            return Err(Error::new(ErrorKind::Unsupported, message));
         }
-        Ok(head)
+        Ok(())
     }
 
     fn is_sent_away(&self) -> bool {
@@ -431,6 +478,12 @@ impl Reader {
     fn read(&self, sql: &str, params: &dyn Params, take: Take<'_>) -> Outcome {
         let bindings = params.bindings()?;
         self.shared.check_not_stopped()?;
+        if let Some(snapshot) = &self.snapshot {
+            let version = snapshot.version()?;
+            return self.with_connection(|connection| {
+                connection.read_version(version, sql, &bindings, self.pace, take)
+            })?;
+        }
         // A short query runs on a task, which has waited already and must not block.
         let (may_block, mut head) = (self.pace != Pace::Short, self.head.clone());
         if may_block && head.is_none() {

@@ -34,7 +34,7 @@ pub(crate) struct ConfirmationSender {
 }
 
 #[derive(Debug)]
-struct WakeOnDrop(Arc<AtomicWaker>);
+pub(super) struct WakeOnDrop(pub(super) Arc<AtomicWaker>);
 
 /// The receiving half for a [`ConfirmationSender`]. It can be awaited on a thread or in a task.
 #[derive(Debug)]

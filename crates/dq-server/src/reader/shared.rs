@@ -63,6 +63,8 @@ pub(crate) struct Shared {
     pub(super) slow_log: Option<SlowLog>,
     /// Admits the calls of the node's pools.
     pub(crate) gate: Arc<Gate>,
+    #[cfg(feature = "tokio")]
+    pub(crate) keepers: crate::single::Keepers,
     /// The wakers of all watches and `Changes`, whatever they are waiting for.
     woken_by_stop: Mutex<Vec<Weak<AtomicWaker>>>,
     next_read: AtomicU64,
@@ -202,6 +204,8 @@ impl Shared {
                 node: node.clone(),
             }),
             gate: Arc::new(Gate::of_this_process()),
+            #[cfg(feature = "tokio")]
+            keepers: crate::single::Keepers::new(),
             woken_by_stop: Mutex::default(),
             next_read: AtomicU64::new(PROGRAM_READS),
             memory: AtomicUsize::new(0),
@@ -246,6 +250,8 @@ impl Shared {
         let _ = self.stopped.set(why.to_owned());
         self.gate.close(self.stopped().message());
         *lock(&self.stop_signal.0) = None;
+        #[cfg(feature = "tokio")]
+        self.keepers.close(self.stopped().message());
         #[cfg(feature = "tokio")]
         for threads in [&self.read_threads, &self.watch_threads] {
             threads.close();

@@ -5,7 +5,7 @@ use dq_server::{Database, Node};
 use crate::with_documented_values;
 
 /// The code blocks of the guide, in order.
-const EXAMPLES: [&str; 17] = [
+const EXAMPLES: [&str; 20] = [
     include_str!("guide/cluster.rs"),
     include_str!("migrations/0001_account.sql"),
     include_str!("migrations/0002_payment.sql"),
@@ -17,11 +17,14 @@ const EXAMPLES: [&str; 17] = [
     include_str!("guide/outcomes.rs"),
     include_str!("guide/retries.rs"),
     include_str!("guide/reads.rs"),
+    include_str!("guide/snapshots.rs"),
     include_str!("guide/watches.rs"),
+    include_str!("guide/single.rs"),
     include_str!("guide/shutdown.rs"),
     include_str!("guide/deployment.rs"),
     include_str!("guide/tests.rs"),
     include_str!("guide/failover.rs"),
+    include_str!("guide/partition.rs"),
     include_str!("guide/profile.toml"),
 ];
 
@@ -43,6 +46,7 @@ fn api_documentation_shows_the_other_examples() {
         include_str!("../../src/lib.rs"),
         include_str!("../../src/asynchronous.rs"),
         include_str!("../../src/handle/builder.rs"),
+        include_str!("../../src/single/mod.rs"),
     );
     let words = |text: &str| {
         let is_text = |word: &&str| !matches!(*word, "///" | "//!");
@@ -54,8 +58,9 @@ fn api_documentation_shows_the_other_examples() {
         include_str!("guide/reads.rs"),
         include_str!("guide/watches.rs"),
         include_str!("guide/optimistic.rs"),
-        include_str!("guide/job.sql"),
-        include_str!("guide/periodic.rs"),
+        include_str!("guide/outbox.sql"),
+        include_str!("guide/outbox.rs"),
+        include_str!("guide/single.rs"),
         include_str!("guide/functions.rs"),
         include_str!("guide/blocking.rs"),
     ] {
@@ -347,20 +352,63 @@ mod failover {
     include!("guide/failover.rs");
 }
 
-mod periodic {
-    include!("guide/periodic.rs");
+#[cfg(target_os = "linux")]
+mod partition {
+    include!("guide/partition.rs");
+}
+
+mod snapshots {
+    include!("guide/snapshots.rs");
 
     #[tokio::test]
-    async fn job_is_claimed_once_per_period() {
-        let fixture = super::Fixture::empty();
-        let db = &fixture.db;
-        let an_hour_later = "UPDATE job SET due = due - 3600";
-        for sql in [include_str!("guide/job.sql"), an_hour_later] {
+    async fn report_has_its_total_and_its_rows() {
+        let (fixture, mut out) = (super::Fixture::with_accounts().await, Vec::new());
+        report(&fixture.db, &mut out).await.unwrap();
+        assert_eq!(out, b"total: 100\n1: 100\n2: 0\n");
+    }
+}
+
+mod single {
+    include!("guide/single.rs");
+
+    #[tokio::test]
+    async fn job_runs_until_the_node_stops() {
+        let fixture = super::Fixture::with_accounts().await;
+        let job = tokio::spawn(close_empty_accounts(fixture.node.clone()));
+        let mut accounts = fixture.db.watch("SELECT id FROM account", ()).unwrap();
+        while accounts.next::<i64>().await.unwrap() != [1] {}
+        fixture.node.stop_async().await.unwrap();
+        assert_eq!(
+            job.await.unwrap().unwrap_err().kind(),
+            dq_client::ErrorKind::Closed
+        );
+    }
+}
+
+mod outbox {
+    include!("guide/outbox.rs");
+
+    #[tokio::test]
+    async fn changes_are_sent_in_order() {
+        let fixture = super::Fixture::with_accounts().await;
+        let (db, sent) = (&fixture.db, std::sync::Mutex::new(Vec::new()));
+        for sql in [
+            include_str!("guide/outbox.sql"),
+            "UPDATE account SET balance = id",
+        ] {
             db.execute(sql, ()).await.unwrap();
-            let instance = async || u8::from(claim(db, "send reminders").await.unwrap());
-            let (a, b, c) = tokio::join!(instance(), instance(), instance());
-            assert_eq!(a + b + c, 1);
         }
+        let send = async |id, change: &str| {
+            sent.lock().unwrap().push(format!("{id} {change}"));
+            Ok(())
+        };
+        let mut left = db.watch("SELECT id FROM outbox", ()).unwrap();
+        tokio::select! {
+            ended = relay(&fixture.node, send) => panic!("{ended:?}"),
+            () = async { while !left.next::<i64>().await.unwrap().is_empty() {} } => {}
+        }
+        let expected = [r#"1 {"id":1,"balance":1}"#, r#"2 {"id":2,"balance":2}"#];
+        assert_eq!(*sent.lock().unwrap(), expected);
     }
 }
 

@@ -13,12 +13,14 @@ use std::collections::BTreeMap;
 use std::fmt::Debug;
 
 use dq_wire::codec::DecodeError;
+use dq_wire::lease::Fence;
 use dq_wire::raft_rpc::{
     AppendEntries, AppendEntriesResult, Greeting, InstallSnapshot, Message, Preamble, RequestVote,
     RequestVoteResult, TimeoutNow, encode_connect,
 };
 use dq_wire::response::{Dialect, File, FileHead, ServerAddress, ServerEntry, encode_files};
 use dq_wire::rights::{Restrict, Right, Rights};
+use dq_wire::terms::Terms;
 use dq_wire::{
     BARRIER_PAYLOAD, Command, Configuration, EntryHeader, EntryKind, Header, HostReport,
     MemberReport, NodeReport, PAGE_SIZE, PROTOCOL_LEGACY, PROTOCOL_V1, Params, ParamsBuf, Request,
@@ -287,6 +289,18 @@ fn requests_match_the_spec() {
     assert_eq!(out, bytes);
     let (header, body) = (Header::decode(&bytes).unwrap(), &bytes[Header::SIZE..]);
     assert_eq!(Restrict::from_message(&header, body), Some(Ok(restrict)));
+    let terms = Terms {
+        lock_wait_ms: 54_000.try_into().ok(),
+        fence: Some(Fence {
+            lease: b"job".into(),
+            holder: b"a".into(),
+        }),
+    };
+    let (bytes, mut out) = (examples.take("request-terms"), Vec::new());
+    terms.encode(&mut out);
+    assert_eq!(out, bytes);
+    let (header, body) = (Header::decode(&bytes).unwrap(), &bytes[Header::SIZE..]);
+    assert_eq!(Terms::from_message(&header, body), Some(Ok(terms)));
     examples.finish();
 }
 

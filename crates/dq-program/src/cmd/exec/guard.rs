@@ -18,12 +18,12 @@ use std::time::{Duration, Instant};
 use std::{fs, thread};
 
 use dq_client::internals::Roster;
+use dq_os::clock::now_ms;
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::prctl;
 use nix::sys::signal::{SigSet, Signal, kill};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
-use nix::time::ClockId;
 use nix::unistd::{Pid, getppid, setpgid};
 
 use super::descendants::{Pause, reap, signal_descendants};
@@ -255,11 +255,6 @@ impl Control {
         // `Guard::run` notices a guard that has gone.
         let _ = (&self.socket).write_all(&message);
     }
-}
-
-/// Returns the milliseconds since the machine started, including those for which it was suspended.
-pub(super) fn now_ms() -> u64 {
-    Duration::from(ClockId::CLOCK_BOOTTIME.now().expect("the clock exists")).as_millis() as u64
 }
 
 /// The guard's `main`. Its arguments are the socket's descriptor, the options of a [`Release`] if there is a lease, `--`,

@@ -35,7 +35,7 @@ use nix::sys::signal::Signal;
 
 use self::bypass::Bypasses;
 use self::guard::{Control, Guard};
-use self::lease::{Candidate, Lease};
+use self::lease::{Candidate, Lease, Release};
 use self::preload::Preload;
 use self::signals::Signals;
 use super::units;
@@ -133,14 +133,19 @@ impl Exec {
         }
 
         let control = guard.control();
-        let candidate = self.single.as_ref().map(|name| Candidate::new(self, name));
+        let candidate = self
+            .single
+            .as_ref()
+            .map(|name| lease::candidate(self, name));
         let candidate = candidate.transpose()?;
         let fence = candidate.as_ref().map(Candidate::fence);
         if let Some(candidate) = &candidate {
             if let Some(status) = self.check_program(&guard, &directory) {
                 return Ok(status);
             }
-            guard.command.args(candidate.release_options(&self.target)?);
+            guard
+                .command
+                .args(Release::options(candidate, &self.target)?);
         }
         if !files.is_empty() {
             // Nothing is moved on a machine that then cannot mount.
@@ -152,7 +157,7 @@ impl Exec {
         let mount = self.mount(&directory, &control, fence.clone())?;
         let mut lease = None;
         if let Some(mut candidate) = candidate {
-            while !candidate.try_acquire(&control) {
+            while !lease::try_acquire(&mut candidate, &control) {
                 if let Some(status) = signals.wait_for_stop(lease::POLL) {
                     return Ok(status);
                 }

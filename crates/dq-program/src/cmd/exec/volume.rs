@@ -15,7 +15,7 @@ use dq_server::internals::{MetricsEndpoint, page_memory};
 use dq_volume::{Error, Metrics, Mount, Standby};
 
 use super::guard::Guard;
-use super::lease::{Candidate, Lease, POLL};
+use super::lease::{self, Lease, POLL, Release};
 use super::signals::Signals;
 use super::unused::{self, Openers};
 use super::{Exec, access};
@@ -129,13 +129,15 @@ fn run(
     stop.signals.defer();
     let mount = mount.map_or_else(cover, Ok)?;
     standby.seal();
-    let mut candidate = Candidate::new(exec, database)?;
-    guard.command.args(candidate.release_options(&exec.target)?);
+    let mut candidate = lease::candidate(exec, database)?;
+    guard
+        .command
+        .args(Release::options(&candidate, &exec.target)?);
     let registration = Registration::keep(&exec.target, database, candidate.id(), metrics)?;
     stop.repeat(|| {
         let result = candidate.meanwhile(|| catch_up(&mut standby));
         registration.set_ready(result.is_ok());
-        result.map(|()| has_ended() || candidate.try_acquire(&control))
+        result.map(|()| has_ended() || lease::try_acquire(&mut candidate, &control))
     })?;
     control.check()?;
     let mut lease = Lease::keep(candidate, control.clone())?;

@@ -192,7 +192,7 @@ impl Head {
 
     /// Returns whether the batches should be proposed now.
     ///
-    /// With nothing in flight they never wait, which fences and the last chunks of large transactions rely on. Otherwise
+    /// With nothing in flight they never wait, which the last chunks of large transactions rely on. Otherwise
     /// they follow once they have one transaction for every `depth` in flight, so never at depth 0. By Little's law, that
     /// delays the average write by at most 1/`depth` of a round trip, and the entries in flight grow only with the
     /// logarithm of the load. A fixed window would be used up in a burst, and then stall writers for a whole round trip.

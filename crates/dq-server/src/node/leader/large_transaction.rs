@@ -330,7 +330,7 @@ impl Replica {
         });
     }
 
-    /// Fails the first large transaction, and tells all nodes to discard its chunks. A page client is told `why`.
+    /// Fails the first large transaction, and tells all nodes to discard its chunks.
     fn abort_large(&mut self, why: &Refusal) {
         let Some(large) = self.leadership.pop_large() else {
             return ruled_out("only a queued transaction is aborted");
@@ -338,7 +338,7 @@ impl Replica {
         // A job's connection still references the pages, and frees them on a thread that can afford the time.
         drop(large.write_set);
         match large.finished {
-            Some(finished) => self.abort_large_job(large.conn, &large.database, finished),
+            Some(finished) => self.abort_large_job(large.conn, &large.database, finished, why),
             None => self.with(large.conn, |node, conn| {
                 if (conn.session.as_ref()).is_some_and(|session| session.serial == large.session) {
                     node.abort_page_commit(conn, &large.database, why);
@@ -354,7 +354,13 @@ impl Replica {
         }
     }
 
-    fn abort_large_job(&mut self, id: ConnId, database: &Bytes, mut finished: Finished) {
+    fn abort_large_job(
+        &mut self,
+        id: ConnId,
+        database: &Bytes,
+        mut finished: Finished,
+        why: &Refusal,
+    ) {
         if let Some(head) = self.leadership.head(database) {
             // SQLite believes it has committed. Granting the head again reverts that.
             finished.handle.db().grant(Access {
@@ -362,7 +368,7 @@ impl Replica {
                 write: Write::None,
             });
         }
-        finished.outcome = Outcome::failed(FULL.code, FULL.message);
+        finished.outcome = Outcome::failed(why.code, why.message);
         self.with(id, |node, conn| {
             if let Some(session) = &mut conn.session {
                 session.is_void |= session.serial == finished.session;

@@ -113,14 +113,9 @@ impl Leader {
     pub(crate) fn deadline(&self, settings: &Settings) -> Option<u64> {
         let deadlines = self.contended.iter().filter_map(|name| {
             let head = self.heads.get(name)?;
-            if let Some(until) = head.lock.reserved_until {
-                return Some(until);
-            }
-            let busy = head.lock.busy_deadline(settings.busy_timeout_ms)?;
-            let idle = head
-                .lock
-                .eviction_deadline(settings.idle_transaction_timeout_ms);
-            Some(idle.map_or(busy, |idle| idle.min(busy)))
+            let busy = head.lock.busy_deadline(settings.busy_timeout_ms);
+            let idle = (head.lock).eviction_deadline(settings.idle_transaction_timeout_ms);
+            super::earliest([head.lock.reserved_until, busy, busy.and(idle)])
         });
         deadlines.min()
     }

@@ -53,11 +53,13 @@ impl Pipeline {
         let mut names = std::mem::take(&mut self.unproposed);
         // A commit that has passed its fence must not be overtaken by a change of the lease's holder.
         let leases = names.take(dq_wire::lease::DATABASE.as_bytes());
+        let leases_head = leases.as_ref().and_then(|name| heads.get(name));
+        let takes_all = leases_head.is_some_and(|head| head.is_due(depth));
         for name in names.into_iter().chain(leases) {
             let Some(head) = heads.get_mut(&name) else {
                 continue;
             };
-            if !head.is_due(depth) {
+            if !takes_all && !head.is_due(depth) {
                 self.unproposed.insert(name);
                 continue;
             }
@@ -282,13 +284,15 @@ mod tests {
     }
 
     #[test]
-    fn leases_are_proposed_last() {
+    fn leases_are_proposed_after_all_other_writes() {
         let names = ["app", dq_wire::lease::DATABASE].map(Bytes::from);
         let (mut pipeline, mut heads) = (Pipeline::default(), BTreeMap::new());
         for name in &names {
             let pages = (0..2).map(|_| Page::copy_from(&[0; PAGE_SIZE]));
             let mut head = Head::new(Version::from_pages(1, pages));
             head.publish(&write(&head, 2), 2).expect("it is valid");
+            // By itself, this database would wait for its entry in flight.
+            head.in_flight = u64::from(name == "app");
             heads.insert(name.clone(), head);
             pipeline.executed(name, 1);
         }

@@ -3,6 +3,7 @@
 //! One session at a time holds the lock, either for a writing statement or for an open transaction. The busy timeout
 //! only counts time spent waiting for the holder's client: while it is idle in a transaction, or is not reading its
 //! statement's rows. A page client runs its transaction out of the node's sight, so it gets a grace period instead.
+//! A client that would time out first limits its whole wait in its [terms](dq_wire::terms::Terms).
 //!
 //! C dqlite has no queue, and returns "database is locked" while another write runs. Under load, most requests then fail.
 
@@ -19,7 +20,7 @@ use crate::error::{BUSY, FULL, INTERRUPTED, READ_ONLY, RESULT_MEMORY_FULL};
 use crate::exec::Refresh;
 use crate::node::request::resume::is_named_lock;
 use crate::node::request::{Executor, State};
-use crate::node::sessions::activity::CANCELLED_BY_OPERATOR;
+use crate::node::sessions::activity::{CANCELLED_BY_OPERATOR, text};
 use crate::node::sessions::connection::{Conn, ConnId};
 use crate::node::{Leadership, Output, Replica, ruled_out};
 use crate::transaction::Transaction;
@@ -44,6 +45,9 @@ const PAGE_CLIENT_GRACE_MS: u64 = 5000;
 /// The last part of [`SILENCE_MS`], which only starts once a waiter is heard. The two may have been paused together, and
 /// then the holder needs time for a keepalive.
 const RESUME_GRACE_MS: u64 = 1000;
+
+/// How much of the holder's SQL a busy error shows.
+const SQL_CHARS_MAX: usize = 100;
 
 /// The busy timeout of a node whose operator has not set one. Dead holders are noticed before it expires.
 pub(crate) const DEFAULT_BUSY_TIMEOUT_MS: u64 = 5000;
@@ -105,17 +109,20 @@ struct Waiter {
     since: u64,
     /// The request's own busy timeout, which applies if it is longer than the node's.
     timeout_ms: u64,
+    /// When its client stops waiting, whatever the holder is doing.
+    gives_up_at: Option<u64>,
     /// When it was last heard, if it is a page client. These keep their place between requests, and run their own busy
     /// timeout.
     heard_at: Option<u64>,
 }
 
 impl Waiter {
-    /// Returns when its busy timeout expires, given that the holder's client has been idle since `held`.
-    fn deadline(&self, held: u64, timeout_ms: u64) -> u64 {
+    /// Returns when its wait ends. `held` is since when the holder's client has been idle, if it is.
+    fn deadline(&self, held: Option<u64>, timeout_ms: u64) -> Option<u64> {
         let timeout_ms = timeout_ms.max(self.timeout_ms);
         let left = timeout_ms.saturating_sub(self.waited_ms);
-        held.max(self.since).saturating_add(left)
+        let busy_at = held.map(|held| held.max(self.since).saturating_add(left));
+        busy_at.into_iter().chain(self.gives_up_at).min()
     }
 }
 
@@ -242,12 +249,13 @@ impl WriteLock {
         is_free
     }
 
-    fn queue(&mut self, now: u64, id: ConnId, timeout_ms: u64) {
+    fn queue(&mut self, now: u64, id: ConnId, timeout_ms: u64, gives_up_at: Option<u64>) {
         self.waiters.push_back(Waiter {
             conn: id,
             waited_ms: 0,
             since: now,
             timeout_ms,
+            gives_up_at,
             heard_at: None,
         });
     }
@@ -265,6 +273,7 @@ impl WriteLock {
                 waited_ms: 0,
                 since: now,
                 timeout_ms: u64::MAX,
+                gives_up_at: None,
                 heard_at: Some(now),
             });
             self.record_contention(now);
@@ -358,12 +367,11 @@ impl WriteLock {
         }
     }
 
-    /// Returns when the next busy timeout expires. Only time spent waiting for another client's open transaction
+    /// Returns when the next wait ends. For the busy timeout, only time spent waiting for another client's open transaction
     /// counts.
     pub(crate) fn busy_deadline(&self, timeout_ms: u64) -> Option<u64> {
-        let held = self.busy_since()?;
-        let waiters = self.waiters.iter();
-        waiters.map(|it| it.deadline(held, timeout_ms)).min()
+        let (held, waiters) = (self.busy_since(), self.waiters.iter());
+        waiters.filter_map(|it| it.deadline(held, timeout_ms)).min()
     }
 
     /// Returns the idle transaction timeout of the holder, given that of the node. 0 means no limit.
@@ -430,16 +438,14 @@ impl WriteLock {
         })
     }
 
-    /// Removes and returns the waiters whose busy timeout has expired.
+    /// Removes and returns the waiters whose wait has ended.
     fn take_expired(&mut self, now: u64, timeout_ms: u64) -> Vec<ConnId> {
-        let mut expired = Vec::new();
-        if let Some(held) = self.busy_since() {
-            self.waiters.retain(|waiter| {
-                let is_late = waiter.deadline(held, timeout_ms) <= now;
-                expired.extend(is_late.then_some(waiter.conn));
-                !is_late
-            });
-        }
+        let (held, mut expired) = (self.busy_since(), Vec::new());
+        self.waiters.retain(|waiter| {
+            let is_late = (waiter.deadline(held, timeout_ms)).is_some_and(|at| at <= now);
+            expired.extend(is_late.then_some(waiter.conn));
+            !is_late
+        });
         expired
     }
 
@@ -456,6 +462,14 @@ impl WriteLock {
         }
         self.holder()
     }
+}
+
+/// Describes a holder that the node is working for. Whoever may write to a database may also list its statements.
+fn long_statement(holder: &Conn, now_micros: u64) -> String {
+    let ms = now_micros.saturating_sub(holder.began) / 1000;
+    let sql = String::from_utf8_lossy(text(holder).unwrap_or(b"COMMIT"));
+    let sql = String::from_iter(sql.trim().chars().take(SQL_CHARS_MAX));
+    format!("began a write {ms} ms ago, and is running: {sql}")
 }
 
 impl Leadership {
@@ -550,7 +564,9 @@ impl Replica {
             return self.refuse_busy(conn, BUSY.message);
         }
         let crowded = lock.holder.is_none();
-        lock.queue(now, conn.id, own_timeout_ms.into());
+        let limit_ms = conn.session.as_ref().and_then(|it| it.lock_wait_ms);
+        let gives_up_at = limit_ms.map(|ms| now.saturating_add(ms.get()));
+        lock.queue(now, conn.id, own_timeout_ms.into(), gives_up_at);
         if let Some(request) = &mut conn.request {
             request.state.advance(State::AwaitingLock);
         }
@@ -662,8 +678,8 @@ impl Replica {
         true
     }
 
-    /// Fails the waiters whose busy timeout has expired. The error is C dqlite's, extended with the lock holder's
-    /// address if that client appears to be stuck. `served` is the connection that is currently checked out.
+    /// Fails the waiters whose wait has ended. The error is C dqlite's, extended with the lock holder's address if that
+    /// client appears to be stuck, or its statement takes long. `served` is the connection that is currently checked out.
     pub(crate) fn expire_waiters(&mut self, served: Option<&Conn>) {
         let timeout_ms = self.settings.busy_timeout_ms;
         let now = self.now;
@@ -675,16 +691,22 @@ impl Replica {
             let Some(Head { lock, .. }) = leader.heads.get_mut(name) else {
                 continue;
             };
+            let late = lock.take_expired(now, timeout_ms);
+            if late.is_empty() {
+                continue;
+            }
             let holder = lock.holder().and_then(|id| match served {
                 Some(served) if served.id == id => Some(served),
                 _ => self.sessions.get(id),
             });
             let message = holder.and_then(|holder| {
-                let why = lock.why_stuck(now, holder.state())?;
+                let why = match lock.activity()? {
+                    Activity::Running => long_statement(holder, self.sessions.stats.micros),
+                    _ => lock.why_stuck(now, holder.state())?,
+                };
                 Some(format!("{}: {} {why}", BUSY.message, holder.origin))
             });
             let message = message.unwrap_or_else(|| BUSY.message.to_owned());
-            let late = lock.take_expired(now, timeout_ms);
             expired.extend(late.into_iter().map(|id| (id, message.clone())));
         }
         for (id, message) in expired {
@@ -765,6 +787,7 @@ mod tests {
             waited_ms: 0,
             since: 0,
             timeout_ms: 0,
+            gives_up_at: None,
             heard_at: None,
         });
         assert_eq!(lock.clients_to_probe(5000).count(), 0, "it is working");
@@ -813,7 +836,7 @@ mod tests {
         let mut lock = WriteLock::default();
         assert!(lock.take_if_free(1) && !lock.take_if_free(2));
         for id in [2, 3, 4] {
-            lock.queue(0, id, 0);
+            lock.queue(0, id, 0, None);
         }
         assert!(lock.leave(3) && !lock.leave(3));
         assert!(!lock.release(0, 2), "another one holds it");
@@ -828,10 +851,10 @@ mod tests {
     fn busy_timeout_counts_only_idle_holder_time() {
         let mut lock = WriteLock::default();
         lock.take_if_free(1);
-        lock.queue(100, 2, 0);
+        lock.queue(100, 2, 0, None);
         assert_eq!(lock.busy_deadline(50), None, "a statement is running");
         lock.keep(200, false);
-        lock.queue(220, 3, 0);
+        lock.queue(220, 3, 0, None);
         assert_eq!(lock.busy_deadline(50), Some(250));
         lock.charge_waiters(230);
         lock.keep(1000, false);
@@ -845,8 +868,8 @@ mod tests {
         let mut lock = WriteLock::default();
         lock.take_if_free(1);
         lock.keep(0, false);
-        lock.queue(0, 2, 500);
-        lock.queue(10, 3, 0);
+        lock.queue(0, 2, 500, None);
+        lock.queue(10, 3, 0, None);
         assert_eq!(lock.busy_deadline(50), Some(60));
         assert_eq!(lock.take_expired(499, 50), [3]);
         assert_eq!(lock.take_expired(500, 50), [2]);
@@ -859,7 +882,7 @@ mod tests {
         for _ in 0..2 {
             assert!(!lock.take_or_queue_page_client(10, 2));
         }
-        lock.queue(20, 3, 0);
+        lock.queue(20, 3, 0, None);
         assert_eq!(lock.waiting(), 2);
         assert_eq!(lock.busy_deadline(0), Some(PAGE_CLIENT_GRACE_MS));
         assert_eq!(lock.idle_deadline(0), Some(SILENCE_MS));
@@ -924,7 +947,7 @@ mod tests {
         lock.take_if_free(1);
         lock.keep(100, false);
         assert_eq!(lock.take_idle_holder(500, 50), None);
-        lock.queue(120, 2, 0);
+        lock.queue(120, 2, 0, None);
         assert_eq!(lock.take_idle_holder(500, 0), None, "there is no limit");
         assert_eq!(lock.take_idle_holder(149, 50), None);
         assert_eq!(lock.take_idle_holder(150, 50), Some(1));

@@ -261,6 +261,12 @@ impl Replica {
             self.close_session(conn);
             return self.finish_failed(conn, FULL.code, &self.raft.no_space_message());
         }
+        if !write_sets.is_empty()
+            && let Some(why) = self.fence_refusal(conn)
+        {
+            self.close_session(conn);
+            return self.finish_refused(conn, why);
+        }
         let goes_on = matches!(outcome, Outcome::Yield);
         if let Err(why) = self.publish(conn, &name, &mut handle, &write_sets, goes_on) {
             log::error!("node {}: a commit was refused: {why}", self.settings.id);

@@ -1,7 +1,7 @@
 //! Refuses the commits of an instance that has lost its lease.
 //!
 //! A commit is checked when it is published, against the head of the leases. If it passes, it enters the log before any
-//! later change of the holder: its database has no entry in flight, so it is in the next proposal, where the leases come
+//! later change of the holder: a proposal with a change of the leases takes all writes that are waiting, and the leases come
 //! last. A successor therefore starts after the last commit of the former holder, and no clock is involved.
 
 use std::cell::Cell;
@@ -23,7 +23,7 @@ const LOADED_PAGES_MAX: u32 = 256;
 
 const DEPOSED: Refusal = Refusal {
     code: READONLY,
-    message: "the commit was refused, because another instance has the lease of --single, or the lock of dq_sqlite::lock",
+    message: "the commit was refused, because another instance has the lease of --single or Node::single, or the lock of dq_sqlite::lock",
 };
 
 const UNREADABLE: Refusal = Refusal {
@@ -31,9 +31,9 @@ const UNREADABLE: Refusal = Refusal {
     message: "the commit was refused, because the leader cannot read the lease in .dq-leases",
 };
 
-/// The fences of a session's latest commit.
+/// The fence in a SQL session's terms, or those of a page session's latest commit.
 #[derive(Debug, Default)]
-pub(super) struct SessionFence {
+pub(crate) struct SessionFence {
     fences: Vec<Fence>,
     /// The version of the leases that last allowed them, so that there is one query for each renewal, not for each commit.
     allowed_by: Cell<Option<u64>>,
@@ -50,7 +50,7 @@ impl SessionFence {
 impl Replica {
     /// Returns why a session's commit must not be published now, if there is a reason.
     pub(crate) fn fence_refusal(&self, conn: &Conn) -> Option<&'static Refusal> {
-        let SessionFence { fences, allowed_by } = &conn.session.as_ref()?.pages.as_ref()?.fence;
+        let SessionFence { fences, allowed_by } = &conn.session.as_ref()?.fence;
         if fences.is_empty() {
             return None;
         }

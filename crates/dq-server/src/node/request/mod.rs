@@ -14,6 +14,7 @@ use dq_wire::receipts::{Resolve, SessionId};
 use dq_wire::request::Request as WireRequest;
 use dq_wire::response::Response;
 use dq_wire::rights::Restrict;
+use dq_wire::terms::Terms;
 use dq_wire::{Params, ParamsBuf};
 
 use super::raft::membership::Needs;
@@ -30,7 +31,7 @@ pub(crate) mod access;
 pub(crate) mod admin;
 pub(crate) mod batch;
 pub(crate) mod execute;
-mod fence;
+pub(crate) mod fence;
 pub(crate) mod go_client;
 pub(crate) mod interrupt;
 pub(crate) mod open;
@@ -399,6 +400,13 @@ impl Replica {
             conn.used = true;
             return match restrict {
                 Ok(restrict) => self.restrict(conn, restrict),
+                Err(_) => self.close_connection(conn),
+            };
+        }
+        if let Some(terms) = Terms::from_message(&header, body) {
+            conn.used = true;
+            return match terms {
+                Ok(terms) => self.set_terms(conn, terms),
                 Err(_) => self.close_connection(conn),
             };
         }

@@ -11,7 +11,9 @@ use dq_wire::header::VFS_PLAIN_NULL;
 use dq_wire::pages::{PAGE_SESSION_ID, VFS_PAGES};
 use dq_wire::receipts::SessionId;
 use dq_wire::response::Response;
+use dq_wire::terms::Terms;
 
+use super::fence::SessionFence;
 use super::go_client::GoClient;
 use super::interrupt::DISCONNECT_GRACE_MS;
 use super::read_confirmation::SESSION_READS;
@@ -71,8 +73,16 @@ impl fmt::Display for BadName {
                     ": its name has {size} bytes, but the limit is {NAME_BYTES_MAX}"
                 )
             }
-            BadName::Reserved => Ok(()),
+            BadName::Reserved => f.write_str(
+                ": its name cannot be empty or :memory:, contain a NUL, or end in -wal or -journal",
+            ),
         }
+    }
+}
+
+impl From<BadName> for dq_client::Error {
+    fn from(error: BadName) -> dq_client::Error {
+        dq_client::Error::failure(CANTOPEN, error.to_string().as_bytes())
     }
 }
 
@@ -81,7 +91,7 @@ pub(crate) fn check_name(name: &[u8]) -> Result<(), BadName> {
     if name.len() > NAME_BYTES_MAX {
         return Err(BadName::TooLong(name.len()));
     }
-    let special = name.is_empty() || name == b":memory:";
+    let special = name.is_empty() || name == b":memory:" || name.contains(&0);
     if special || name.ends_with(b"-wal") || name.ends_with(b"-journal") {
         return Err(BadName::Reserved);
     }
@@ -204,6 +214,8 @@ impl Replica {
             interrupt: db.interrupt_handle(),
             handle: (!opening.for_pages).then(|| Box::new(Handle::new(db))),
             pages: opening.for_pages.then(Box::default),
+            fence: SessionFence::default(),
+            lock_wait_ms: None,
             receipts: opening.id.map(|id| ReceiptSession::new(id, term)),
             sqlite: 0,
             has_caches: false,
@@ -222,6 +234,16 @@ impl Replica {
             0
         };
         self.finish(conn, &Response::Db { id });
+    }
+
+    /// Handles TERMS.
+    pub(crate) fn set_terms(&mut self, conn: &mut Conn, terms: Terms) {
+        let Some(session) = conn.session.as_mut().filter(|it| it.pages.is_none()) else {
+            return self.refuse(conn, 12, "no database opened");
+        };
+        session.lock_wait_ms = terms.lock_wait_ms;
+        session.fence.set(Vec::from_iter(terms.fence));
+        self.respond(conn, &Response::Empty);
     }
 
     /// Handles FINALIZE: drops a prepared statement.

@@ -28,7 +28,6 @@ use dq_wire::request::FollowerState;
 use dq_wire::sqlite_header;
 
 use super::access::required_for_pages;
-use super::fence::SessionFence;
 use super::read_confirmation::{READ_TIMEOUT_MS, SESSION_READS};
 use super::resume::is_named_lock;
 use super::{Request, State};
@@ -87,7 +86,6 @@ pub struct PageSession {
     is_local_writer: bool,
     /// The version that the commit in flight produces, if its response has to name a log index.
     indexed_commit: Option<VersionId>,
-    pub(super) fence: SessionFence,
 }
 
 /// What a LOCK asks for.
@@ -318,6 +316,8 @@ impl Replica {
             ) => {
                 if let Some(session) = conn.pages() {
                     (session.pins_commit, session.next_id) = (pins, next);
+                }
+                if let Some(session) = &mut conn.session {
                     session.fence.set(fences);
                 }
                 if let Some(head) = self.add_pages(conn, &name, &pages) {

@@ -175,7 +175,7 @@ fn has_transaction(session: &Session) -> bool {
 }
 
 /// Returns the beginning of the current statement's SQL.
-fn text(conn: &Conn) -> Option<&[u8]> {
+pub(crate) fn text(conn: &Conn) -> Option<&[u8]> {
     if let Some(sql) = conn.batch().and_then(|batch| batch.cursor.sql()) {
         return Some(beginning(sql));
     }

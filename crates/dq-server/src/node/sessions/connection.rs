@@ -11,6 +11,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::net::SocketAddr;
+use std::num::NonZeroU64;
 
 use bytes::{Buf, Bytes, BytesMut};
 use dq_vfs::InterruptHandle;
@@ -23,6 +24,7 @@ use crate::node::raft::cluster_identity::PeerIdentity;
 use crate::node::raft::inbound::Receiving;
 use crate::node::request::access::Access;
 use crate::node::request::admin::Dump;
+use crate::node::request::fence::SessionFence;
 use crate::node::request::go_client::GoClient;
 use crate::node::request::pages::PageSession;
 use crate::node::request::receipts::ReceiptSession;
@@ -171,6 +173,10 @@ pub struct Session {
     pub handle: Option<Box<Handle>>,
     /// Set if it was opened for page requests instead of SQL.
     pub pages: Option<Box<PageSession>>,
+    /// What its commits depend on.
+    pub(crate) fence: SessionFence,
+    /// How long its client is willing to wait for the write lock, whatever the holder is doing.
+    pub(crate) lock_wait_ms: Option<NonZeroU64>,
     /// Set if its client has asked for receipts.
     pub receipts: Option<ReceiptSession>,
     /// How NULL is encoded in boolean and date columns.

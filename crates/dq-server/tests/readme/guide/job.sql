@@ -1,2 +1,0 @@
-CREATE TABLE job (name TEXT PRIMARY KEY, seconds INTEGER NOT NULL, due INTEGER NOT NULL);
-INSERT INTO job VALUES ('send reminders', 3600, 0);
