@@ -1,5 +1,6 @@
 //! An example web service with an embedded dq database. It runs on one machine, or on three with automatic failover.
 
+mod digest;
 mod web;
 
 use std::error::Error;
@@ -19,6 +20,8 @@ use web::Shutdown;
 
 /// How long a shutdown waits for the requests in progress, in case a client has stalled.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(20);
+
+const DIGEST_PERIOD: Duration = Duration::from_secs(60);
 
 /// A note-taking service. To form a cluster, run it on three machines with the same --peers.
 ///
@@ -71,13 +74,14 @@ async fn main() -> Result<(), Box<dyn Error>> {
         () = shutdown.clone() => None,
     };
     if let Some(db) = db {
+        tokio::spawn(digest::run(node.clone(), DIGEST_PERIOD));
         tokio::select! {
             served = serve(options.http, node.clone(), db, shutdown) => served?,
             // A failed node does not recover. Exit with its error, so that a supervisor restarts the process.
             ended = node.stopped() => ended?,
         }
     }
-    // No request needs the node any more. If it leads, this hands over leadership.
+    // No request needs the node any more. This hands over its leadership and its lease, if it has them.
     node.stop_async().await?;
     Ok(())
 }
@@ -100,7 +104,7 @@ async fn open(node: &Node) -> Result<Database, Box<dyn Error>> {
     node.ready().await?;
     let db = node.database("notes")?;
     // Every node calls this at startup, but each migration is applied only once.
-    db.migrate(&migrations!("migrations": "0001_note", "0002_search"))
+    db.migrate(&migrations!("migrations": "0001_note", "0002_search", "0003_digest"))
         .await?;
     Ok(db)
 }

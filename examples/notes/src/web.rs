@@ -2,13 +2,15 @@
 
 use std::time::Duration;
 
+use axum::body::Body;
 use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
+use axum::http::header::CONTENT_TYPE;
 use axum::response::sse::{Event, KeepAlive, Sse};
 use axum::response::{Html, IntoResponse, Response};
 use axum::routing::{get, put};
 use axum::{Extension, Json, Router};
-use dq_server::dq_client::{self, Batch, ErrorKind, FromRow, Outcome, named};
+use dq_server::dq_client::{self, Batch, ErrorKind, FromRow, Outcome, Value, named};
 use dq_server::{Database, Node};
 use futures_util::future::{BoxFuture, Shared};
 use futures_util::{Stream, StreamExt, TryStreamExt};
@@ -26,6 +28,7 @@ pub fn routes(db: Database, shutdown: Shutdown) -> Router {
         .route("/", get(|| async { Html(include_str!("index.html")) }))
         .route("/notes", get(list).post(add))
         .route("/notes/{id}", put(change))
+        .route("/export", get(export))
         .route("/events", get(events).layer(Extension(shutdown)))
         .with_state(db)
 }
@@ -66,33 +69,58 @@ struct Filter {
     tag: Option<String>,
     /// Words to search for.
     find: Option<String>,
+    /// How many notes come before the page.
+    #[serde(default)]
+    skip: u32,
 }
 
 impl Filter {
     /// Returns the SQL and parameters that select the matching notes.
-    fn query(self) -> (&'static str, Vec<String>) {
-        match self {
-            Filter {
-                find: Some(words), ..
-            } => {
+    fn query(&self) -> (&'static str, Vec<Value>) {
+        match (&self.find, &self.tag) {
+            (Some(words), _) => {
                 let sql = "SELECT note.* FROM note_search JOIN note ON note.id = note_search.rowid \
-                           WHERE note_search MATCH ? ORDER BY rank LIMIT 100";
+                           WHERE note_search MATCH ? ORDER BY rank";
                 // Quote the input, so that FTS5 treats it as a phrase instead of query syntax.
-                (sql, vec![format!("\"{}\"", words.replace('"', ""))])
+                (sql, vec![format!("\"{}\"", words.replace('"', "")).into()])
             }
-            Filter { tag: Some(tag), .. } => {
-                let sql = "SELECT * FROM note WHERE tag = ? ORDER BY id DESC LIMIT 100";
-                (sql, vec![tag])
+            (None, Some(tag)) => {
+                let sql = "SELECT * FROM note WHERE tag = ? ORDER BY id DESC";
+                (sql, vec![tag.into()])
             }
-            _ => ("SELECT * FROM note ORDER BY id DESC LIMIT 100", vec![]),
+            (None, None) => ("SELECT * FROM note ORDER BY id DESC", vec![]),
         }
+    }
+
+    /// Like [`Filter::query`], for one page of them.
+    fn page(&self) -> (String, Vec<Value>) {
+        let (sql, mut values) = self.query();
+        values.push(self.skip.into());
+        (format!("{sql} LIMIT 100 OFFSET ?"), values)
     }
 }
 
-/// Lists notes. The read runs in this process, yet sees every write that any node has acknowledged.
-async fn list(State(db): State<Database>, Query(filter): Query<Filter>) -> ApiResult<Vec<Note>> {
-    let (sql, values) = filter.query();
-    Ok(Json(db.read().query(sql, values).await?))
+/// Lists a page of notes, with their total in a header. The reads run in this process, yet see every write that any node has acknowledged.
+async fn list(
+    State(db): State<Database>,
+    Query(filter): Query<Filter>,
+) -> Result<impl IntoResponse, ApiError> {
+    // Both queries see the same version, whatever is written in between.
+    let snapshot = db.read().snapshot().await?;
+    let ((all, values), (page, page_values)) = (filter.query(), filter.page());
+    let total: i64 = snapshot
+        .query_one(&format!("SELECT count(*) FROM ({all})"), values)
+        .await?;
+    let notes: Vec<Note> = snapshot.query(&page, page_values).await?;
+    Ok(([("X-Total-Count", total)], Json(notes)))
+}
+
+/// Exports all notes, one JSON object on each line. The query runs only as fast as the client reads.
+async fn export(State(db): State<Database>) -> impl IntoResponse {
+    let sql = "SELECT json_object('id', id, 'text', text, 'tag', tag) || char(10) FROM note";
+    // An error closes the connection, so the client can tell that the export is incomplete.
+    let lines = Body::from_stream(db.read().stream::<String>(sql, ()));
+    ([(CONTENT_TYPE, "application/jsonl")], lines)
 }
 
 /// A live query: streams the notes as server-sent events whenever they change on any node.
@@ -101,9 +129,9 @@ async fn events(
     Extension(shutdown): Extension<Shutdown>,
     Query(filter): Query<Filter>,
 ) -> Result<Sse<impl Stream<Item = dq_client::Result<Event>>>, ApiError> {
-    let (sql, values) = filter.query();
+    let (sql, values) = filter.page();
     // An error closes the connection. The browser then reconnects.
-    let results = db.watch(sql, values)?.into_stream::<Note>();
+    let results = db.watch(&sql, values)?.into_stream::<Note>();
     let event = |notes| Event::default().json_data(notes).expect("notes are JSON");
     // A shutdown waits for every response, so this one has to end.
     let events = results.map_ok(event).take_until(shutdown);

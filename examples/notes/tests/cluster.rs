@@ -191,6 +191,17 @@ fn leader_crash_fails_no_request_and_loses_no_note() {
         follow(&node.http, |notes| notes == all[..100]);
     }
 
+    let get = |path: &str| {
+        let mut response = String::new();
+        let mut stream = send(&nodes[0].http, &format!("GET {path}"), "", "").expect("it listens");
+        stream.read_to_string(&mut response).expect("a response");
+        response
+    };
+    let page = get(&format!("/notes?skip={}", all.len() - 3));
+    assert!(page.contains(&format!("x-total-count: {}\r", all.len())));
+    assert_eq!(page.matches("\"id\"").count(), 3);
+    assert_eq!(get("/export").matches("\"tag\":null}\n").count(), all.len());
+
     let found =
         request_json(&nodes[0].http, "GET /notes?find=note+0+of+3", "").expect("a response");
     assert_eq!(found[0]["text"], "note 0 of 3");
