@@ -64,6 +64,8 @@ enum What {
     Overhead(overhead::Options),
     /// Runs only the long queries of `overhead`: LIKE, JSON, FTS5 and a join.
     Sql(overhead::Options),
+    /// Exports 1 GB from an embedded node, as a stream and through `for_each`.
+    Streams(overhead::Options),
     /// Measures dq against rqlite, etcd and hiqlite, each with three nodes: those that are installed.
     Peers(peers::Options),
     /// Measures batches, SQLite drivers and PostgreSQL with a delay between the nodes. Needs root.
@@ -141,6 +143,7 @@ fn main() -> ExitCode {
         Some(What::Memory(options)) => memory::run(options),
         Some(What::PlainSqlite { file }) => memory::plain::serve(file),
         Some(What::Sql(options)) => overhead::run_long_queries(options),
+        Some(What::Streams(options)) => overhead::run_streams(options),
         Some(What::Overhead(options)) => overhead::run(options),
         Some(What::Peers(options)) => peers::run(options),
         Some(What::Network(options)) => network::run(options),

@@ -4,6 +4,7 @@
 //! statements. For the long queries it also maps its file, which is its fastest way to scan.
 
 mod loads;
+mod streams;
 
 use std::collections::btree_map::{BTreeMap, Entry};
 use std::io;
@@ -59,6 +60,11 @@ pub(crate) fn run_long_queries(options: &Options) -> io::Result<()> {
     options
         .output
         .publish("sql", &table.map_err(io::Error::other)?)
+}
+
+pub(crate) fn run_streams(options: &Options) -> io::Result<()> {
+    let table = streams::table(options).map_err(io::Error::other)?;
+    options.output.publish("streams", &table)
 }
 
 fn table(options: &Options, data: &str, loads: Vec<Load>) -> Result<String> {
