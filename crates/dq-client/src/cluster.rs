@@ -210,10 +210,16 @@ impl<'c> Cluster<'c> {
     /// # Errors
     /// Returns [`ErrorKind::Protocol`] if the leader runs C dqlite, which cannot list databases.
     pub fn databases(&self) -> Result<Vec<DatabaseInfo>> {
-        list_databases(&mut self.connect()?, |name, bytes| DatabaseInfo {
-            name: lossy(name),
-            bytes,
-        })
+        list_databases(&mut self.connect()?, database_info)
+    }
+
+    /// Like [`Cluster::databases`], as far as the node at `address` has applied the log.
+    ///
+    /// # Errors
+    /// Fails if the node is unreachable.
+    #[doc(hidden)]
+    pub fn databases_at(&self, address: &str) -> Result<Vec<DatabaseInfo>> {
+        list_databases(&mut self.connect_to(address)?, database_info)
     }
 
     /// Returns the names of the non-empty databases as bytes, since they are not necessarily UTF-8.
@@ -428,6 +434,11 @@ pub(crate) fn list_databases<T>(
         _ => error,
     })?;
     Ok(databases)
+}
+
+fn database_info(name: &[u8], bytes: u64) -> DatabaseInfo {
+    let name = lossy(name);
+    DatabaseInfo { name, bytes }
 }
 
 /// Calls `f` with the column names and values of each row of the response.

@@ -601,7 +601,7 @@ impl fmt::Debug for Pool {
 
 pub(crate) fn all_in_use(pool_size: usize) -> Error {
     let message = format!(
-        "all {pool_size} connections are in use: release one, or raise `Config::pool_size`"
+        "all {pool_size} connections are in use: release one, or raise `Config::pool_size`, unless they are waiting for the write lock, which `dq-server statements` shows"
     );
     Error::new(ErrorKind::Timeout, message)
 }

@@ -132,25 +132,35 @@ use crate::reader::{CancelOnDrop, Changes, Reader, RowStream, Watch, is_too_long
 /// the rows on. After a failover, some may be sent twice, which the receiver can tell by their ids.
 ///
 /// ```rust
-/// use dq_server::Node;
-/// use dq_server::dq_client::Result;
+/// use std::time::Duration;
 ///
-/// /// Sends each change at least once, in order. Spawn it on every instance.
+/// use dq_server::dq_client::Result;
+/// use dq_server::{Database, Node};
+///
+/// /// Sends each change at least once, in order. Run it on every instance.
 /// async fn relay(node: &Node, send: impl AsyncFn(i64, &str) -> Result<()>) -> Result<()> {
 ///     node.single("outbox", async |lease| {
 ///         let db = lease.database("bank")?;
-///         let mut oldest = db.watch("SELECT id, change FROM outbox ORDER BY id LIMIT 500", ())?;
-///         loop {
-///             let changes: Vec<(i64, String)> = oldest.next().await?;
-///             for (id, change) in &changes {
-///                 send(*id, change).await?;
-///             }
-///             if let Some((last, _)) = changes.last() {
-///                 db.idempotent().execute("DELETE FROM outbox WHERE id <= ?", (last,)).await?;
-///             }
+///         while let Err(error) = send_changes(&db, &send).await {
+///             log::warn!("the outbox has to wait: {error}");
+///             tokio::time::sleep(Duration::from_secs(1)).await;
 ///         }
+///         Ok(())
 ///     })
 ///     .await
+/// }
+///
+/// async fn send_changes(db: &Database, send: impl AsyncFn(i64, &str) -> Result<()>) -> Result<()> {
+///     let mut oldest = db.watch("SELECT id, change FROM outbox ORDER BY id LIMIT 500", ())?;
+///     loop {
+///         let changes: Vec<(i64, String)> = oldest.next().await?;
+///         for (id, change) in &changes {
+///             send(*id, change).await?;
+///         }
+///         if let Some((last, _)) = changes.last() {
+///             db.idempotent().execute("DELETE FROM outbox WHERE id <= ?", (last,)).await?;
+///         }
+///     }
 /// }
 /// ```
 #[derive(Debug, Clone)]
@@ -305,10 +315,11 @@ impl AsyncReader {
         Ok(self.reader.snapshot_async().await?.into())
     }
 
-    /// Starts one statement, and returns its rows as a stream. The query stays at most a few megabytes ahead of you, so a result of any
+    /// Starts one statement, and returns its rows as a stream. The query stays only about 2 MB or four rows ahead of you, so a result of any
     /// size takes little memory.
     ///
-    /// Until it ends or is dropped, the stream has a thread, and keeps its version as a [snapshot](Reader::snapshot) does.
+    /// Until it ends or is dropped, the stream has a thread, and keeps its version as a [snapshot](Reader::snapshot) does. That version is
+    /// chosen at some point before the first row, so stream from a snapshot if later writes must not appear.
     pub fn stream<T: FromRow>(&self, sql: &str, params: impl Params) -> RowStream<T> {
         RowStream::start(&self.reader, sql, local::owned(sql, &params))
     }

@@ -1,35 +1,28 @@
 //! Listing and deleting the cluster's databases.
 
-use std::thread;
-
-use dq_client::internals::Attempts;
-use dq_client::{DatabaseInfo, Error, Result};
+use dq_client::{DatabaseInfo, Error, Result, RetryPolicy};
 use dq_wire::codes::wire::CANTOPEN;
 
 use super::Node;
+use crate::freshness::Need;
 use crate::node::request::open::check_name;
+use crate::reader::TIMEOUT;
 
 /// How the names of dq's own databases begin.
 const OWN: &str = ".dq-";
 
 impl Node {
-    /// Asks the leader for the cluster's databases, sorted by name. A database is listed from its first write until it is deleted.
+    /// Returns the cluster's databases, sorted by name, as fresh as a read. A database is listed from its first write until it is deleted.
     /// dq's own, whose names begin with `.dq-`, are left out.
     ///
     /// # Errors
-    /// There is no leader, or it runs C dqlite, or the node has stopped.
+    /// `NoLeader` and `Closed` as for a read. `Unsupported` if the leader runs C dqlite.
     pub fn databases(&self) -> Result<Vec<DatabaseInfo>> {
-        let _pass = self.readers().shared().gate.enter()?;
-        let (pool, mut attempts) = (self.pool(""), Attempts::on_failover(true));
-        loop {
-            match pool.cluster().databases() {
-                Ok(mut databases) => {
-                    databases.retain(|database| !database.name.starts_with(OWN));
-                    return Ok(databases);
-                }
-                Err(error) => thread::sleep(attempts.failed(error.into())?),
-            }
-        }
+        // A leader that is cut off would list its own state too, so this is a read like any other.
+        (self.readers().shared()).wait(Need::Latest, TIMEOUT)?;
+        let mut databases = self.pool("").cluster().databases_at(self.address())?;
+        databases.retain(|database| !database.name.starts_with(OWN));
+        Ok(databases)
     }
 
     /// Deletes a database on all nodes, if it exists. Its handles stay usable, and see an empty database.
@@ -46,7 +39,9 @@ impl Node {
         // The application's setup may depend on what the database holds, or write to it.
         let config = self.readers().config().setup("");
         let pool = self.readers().pools().pool(config, name.as_bytes());
-        pool.execute("BEGIN IMMEDIATE; PRAGMA delete_database; COMMIT", ())?;
+        pool.transaction(RetryPolicy::default(), |tx| {
+            tx.execute_batch("PRAGMA delete_database")
+        })?;
         Ok(())
     }
 }

@@ -82,7 +82,7 @@ mod watch;
 const IDLE_MIN: usize = 16;
 
 /// How long a read waits for a leader by default.
-const TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A callback for each row of a statement. An error stops the statement.
 type Take<'a> = &'a mut dyn FnMut(&Row<'_>) -> Result<()>;

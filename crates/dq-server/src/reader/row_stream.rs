@@ -140,8 +140,11 @@ impl<T: FromRow> Stream for RowStream<T> {
         };
         match ready!(query.poll(context)) {
             Ok(batch) => {
-                // The query may have ended.
-                let _ = query.used.send(replace(&mut this.batch, batch));
+                let used = replace(&mut this.batch, batch);
+                if used.bytes() <= 2 * BATCH_BYTES {
+                    // The query may have ended.
+                    let _ = query.used.send(used);
+                }
                 this.taken = 0;
                 // A task that is slower than the query would otherwise never yield.
                 context.waker().wake_by_ref();

@@ -28,6 +28,9 @@ const SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a standby waits for a response, which may be behind large commits.
 const STANDBY_TIMEOUT: Duration = Duration::from_secs(15);
 
+/// How long a stop waits for the work to be dropped.
+const DROP_TIMEOUT: Duration = Duration::from_millis(500);
+
 /// All keepers of a node. They end before its pools do, which they need for the release.
 #[derive(Debug)]
 pub(crate) struct Keepers {
@@ -74,7 +77,7 @@ pub(super) struct Tenure {
     deadline: Arc<Deadline>,
     /// Its threads wait for this to be dropped.
     _working: Sender<()>,
-    /// Whether another instance had taken over.
+    /// Whether another instance may have taken over.
     deposed: oneshot::Receiver<bool>,
 }
 
@@ -118,7 +121,7 @@ impl Tenure {
         }
     }
 
-    /// Waits for one attempt to release the lease. Returns whether it had passed on already.
+    /// Waits for one attempt to release the lease. Returns whether it may have passed on already.
     pub(super) async fn release(self) -> bool {
         let _held = clock::hold();
         drop(self._working);
@@ -255,11 +258,16 @@ impl Thread {
             }
         }
         deadline.end();
-        // Nothing is ever sent.
-        let _ = finished.recv();
+        // The work is not polled again, so a task that nobody drives must not keep a stop from handing the lease over.
+        select! {
+            recv(finished) -> _ => {}
+            recv(closed) -> _ => {
+                let _ = finished.recv_timeout(DROP_TIMEOUT);
+            }
+        }
         let released = holder.release();
         // The call may have been dropped.
-        let _ = verdict.send(matches!(released, Ok(false)));
+        let _ = verdict.send(!matches!(released, Ok(true)));
         if let Err(error) = &released {
             log::info!("cannot release the lease {:?}: {error}", self.name);
         }

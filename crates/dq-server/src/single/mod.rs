@@ -4,7 +4,7 @@
 //! not lose the lease, and a request that hangs does not delay the cancellation.
 //!
 //! Invariants:
-//! - The work is not polled after its deadline, and is dropped before the lease is released.
+//! - The work is not polled after its deadline, and is dropped before the lease is released, unless nobody polls it at a stop.
 //! - Each run has an id of its own, so the leader also refuses the stragglers of an earlier run in this process.
 
 use std::future::poll_fn;
@@ -62,12 +62,14 @@ impl Node {
     /// use dq_server::Node;
     /// use dq_server::dq_client::Result;
     ///
-    /// /// Runs until the node stops or a write fails. Spawn it on every instance.
+    /// /// Runs until the node stops. Spawn it on every instance.
     /// async fn close_empty_accounts(node: Node) -> Result<()> {
     ///     node.single("close empty accounts", async |lease| {
     ///         let db = lease.database("bank")?;
     ///         loop {
-    ///             db.execute("DELETE FROM account WHERE balance = 0", ()).await?;
+    ///             if let Err(error) = db.execute("DELETE FROM account WHERE balance = 0", ()).await {
+    ///                 log::warn!("empty accounts stay open until the next run: {error}");
+    ///             }
     ///             tokio::time::sleep(Duration::from_secs(3600)).await;
     ///         }
     ///     })
@@ -79,13 +81,16 @@ impl Node {
     /// run many times. Another instance takes over after 7 s of silence, and within a quarter of a second if the work ends, the call is
     /// dropped or the node is [stopped](Node::stop).
     ///
+    /// Work that returns ends only this instance's call, and the next instance then runs its own. So a job that is meant to go on has to
+    /// handle its errors.
+    ///
     /// A paused process can act late, and tasks that the work has spawned are not cancelled. So write through [`Lease::database`]: the
     /// leader stores no such write after the next holder has started. Give effects outside the database an idempotency key.
     ///
     /// A process can hold any number of leases, each of which takes two threads. They share their names with `dq-server exec --single`.
     ///
     /// # Errors
-    /// The error of `work`, unless the lease had passed on by then. `Closed` when the node stops. `Type` if the name is empty,
+    /// The error of `work`, unless the lease had passed on by then, or the cluster could not be reached. `Closed` when the node stops. `Type` if the name is empty,
     /// contains a NUL or has more than 1,000 bytes.
     pub async fn single<T, E, F>(&self, name: &str, work: impl FnMut(Lease) -> F) -> Result<T, E>
     where

@@ -38,6 +38,40 @@ async fn databases_are_listed_and_deleted_from_any_node() {
     );
 }
 
+#[cfg(target_os = "linux")]
+#[test]
+fn leader_that_is_cut_off_lists_nothing() {
+    let cluster = TemporaryCluster::start().unwrap();
+    let old = cluster.leader().unwrap();
+    cluster.cut_off(old).unwrap();
+    let other = cluster.node((old + 1) % 3).unwrap();
+    other.pool("new").execute("CREATE TABLE t (n)", ()).unwrap();
+    let stale = cluster.node(old).unwrap().databases();
+    assert_eq!(stale.unwrap_err().kind(), dq_client::ErrorKind::NoLeader);
+}
+
+#[test]
+fn deletion_behind_a_busy_transaction_is_not_done_and_names_it() {
+    let node = Node::temporary().unwrap();
+    let mut holder = node.pool("d").get().unwrap();
+    holder
+        .execute("BEGIN IMMEDIATE; CREATE TABLE t (n)", ())
+        .unwrap();
+    let error = std::thread::scope(|scope| {
+        let deletion = scope.spawn(|| node.delete_database("d"));
+        while !deletion.is_finished() {
+            holder.execute("INSERT INTO t VALUES (1)", ()).unwrap();
+            std::thread::sleep(std::time::Duration::from_millis(100));
+        }
+        deletion.join().unwrap().unwrap_err()
+    });
+    assert_eq!(
+        (error.sqlite_code(), error.outcome()),
+        (Some(5), Outcome::NotDone)
+    );
+    assert!(error.message().contains("transaction"), "{error}");
+}
+
 #[test]
 fn bad_name_gets_the_rule() {
     let node = Node::temporary().unwrap();

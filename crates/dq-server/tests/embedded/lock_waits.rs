@@ -61,7 +61,7 @@ fn write_that_has_only_waited_is_not_done_and_names_the_holder() {
                 "{error}"
             );
             assert!(
-                error.message().contains("is running: CREATE TABLE u"),
+                error.message().contains("begins with: CREATE TABLE u"),
                 "{error}"
             );
         }

@@ -116,6 +116,24 @@ async fn work_is_cancelled_before_the_lease_passes_on() {
 }
 
 #[tokio::test]
+async fn stop_releases_the_lease_of_a_call_that_nobody_polls() {
+    let cluster = TemporaryCluster::start().unwrap();
+    let [node, other] = [1, 2].map(|index| cluster.node(index).unwrap());
+    let began = tokio::sync::Notify::new();
+    let mut call = std::pin::pin!(node.single_for("job", FOR_EVER, async |_| {
+        began.notify_one();
+        pending::<Result<()>>().await
+    }));
+    tokio::select! {
+        ended = &mut call => panic!("{ended:?}"),
+        () = began.notified() => node.clone().stop().unwrap(),
+    }
+    let next = other.single_for("job", FOR_EVER, async |_| Ok::<_, Error>(()));
+    tokio::time::timeout(TIMEOUT, next).await.unwrap().unwrap();
+    assert_eq!(call.await.unwrap_err().kind(), ErrorKind::Closed);
+}
+
+#[tokio::test]
 async fn only_the_former_holders_own_handle_is_refused() {
     let node = Node::temporary().unwrap();
     let plain = node.database("d").unwrap();
@@ -216,6 +234,7 @@ fn no_write_of_a_former_holder_follows_its_successors_first() {
         Arc::new(AtomicI64::new(0)),
         Arc::new(AtomicBool::new(false)),
     );
+    let pauses = [(); 3].map(|()| Arc::new(std::sync::Mutex::new(())));
     let start = |index: usize| {
         let shared = (
             runs.clone(),
@@ -223,7 +242,7 @@ fn no_write_of_a_former_holder_follows_its_successors_first() {
             latest.clone(),
             is_over.clone(),
         );
-        let node = cluster.node(index).unwrap();
+        let (node, pause) = (cluster.node(index).unwrap(), pauses[index].clone());
         runtime.spawn(async move {
             let work = async |lease: Lease| {
                 let run = shared.0.fetch_add(1, SeqCst) + 1;
@@ -249,9 +268,24 @@ fn no_write_of_a_former_holder_follows_its_successors_first() {
                         }
                     });
                 }
-                pending::<Result<()>>().await
+                loop {
+                    tokio::time::sleep(Duration::from_millis(10)).await;
+                    // Work that is paused in the middle of a poll cannot be cancelled, and writes when it resumes.
+                    tokio::task::block_in_place(|| {
+                        drop(pause.lock());
+                        a.leader()
+                            .blocking()
+                            .execute("INSERT INTO t VALUES (?)", (run,))
+                            .ok()
+                    });
+                }
             };
-            while node.single_for("job", 2 * quick, work).await.is_err() && !node.is_finished() {}
+            while node
+                .single_for::<(), Error, _>("job", 2 * quick, work)
+                .await
+                .is_err()
+                && !node.is_finished()
+            {}
         })
     };
     let mut calls = Vec::from_iter((0..3).map(start));
@@ -284,6 +318,7 @@ fn no_write_of_a_former_holder_follows_its_successors_first() {
                 calls[holder] = start(holder);
             }
             1 => {
+                let _paused = (fault % 2 == 1).then(|| pauses[holder].lock());
                 cluster.cut_off(holder).unwrap();
                 current = after(current);
                 cluster.heal(holder).unwrap();

@@ -173,6 +173,10 @@ fn serve(
         let header = Header::decode(&header).ok()?;
         let mut body = vec![0; usize::try_from(header.body_size()).ok()?];
         stream.read_exact(&mut body).ok()?;
+        if dq_wire::terms::Terms::from_message(&header, &body).is_some() {
+            stream.write_all(&response(&Response::Empty)).ok()?;
+            continue;
+        }
         let request = match dq_wire::batch::Batch::from_message(&header, &body) {
             Some(Ok(_)) => Request::ExecSql {
                 db: 0,

@@ -64,6 +64,7 @@ fn table() -> Vec<Row> {
         (encoded(&R::Identity), Certificate),
         (encoded(&R::Interrupt { db: 0 }), Certificate),
         (restrict(Rights::all()), Certificate),
+        (terms(), Certificate),
         (open(b"sales", 0), Read),
         (open(b"sales", 1), Read),
         (encoded(&R::Dump { name: b"sales" }), Read),
@@ -207,6 +208,12 @@ fn every_page_request_needs_its_right() {
             });
         }
     }
+}
+
+fn terms() -> Vec<u8> {
+    let mut message = Vec::new();
+    dq_wire::terms::Terms::default().encode(&mut message);
+    message
 }
 
 fn restrict(rights: Rights) -> Vec<u8> {

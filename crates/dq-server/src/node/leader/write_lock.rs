@@ -464,12 +464,15 @@ impl WriteLock {
     }
 }
 
-/// Describes a holder that the node is working for. Whoever may write to a database may also list its statements.
-fn long_statement(holder: &Conn, now_micros: u64) -> String {
+/// Describes a holder that is not stuck, if it has taken long. Whoever may write to a database may also list its statements.
+fn long_write(holder: &Conn, now_micros: u64) -> Option<String> {
     let ms = now_micros.saturating_sub(holder.began) / 1000;
-    let sql = String::from_utf8_lossy(text(holder).unwrap_or(b"COMMIT"));
-    let sql = String::from_iter(sql.trim().chars().take(SQL_CHARS_MAX));
-    format!("began a write {ms} ms ago, and is running: {sql}")
+    let request = text(holder).map_or(String::new(), |sql| {
+        let sql = String::from_utf8_lossy(sql);
+        let sql = String::from_iter(sql.trim().chars().take(SQL_CHARS_MAX));
+        format!(", and is running a request that begins with: {sql}")
+    });
+    (ms >= IDLE_HOLDER_MS).then(|| format!("began its transaction {ms} ms ago{request}"))
 }
 
 impl Leadership {
@@ -679,7 +682,7 @@ impl Replica {
     }
 
     /// Fails the waiters whose wait has ended. The error is C dqlite's, extended with the lock holder's address if that
-    /// client appears to be stuck, or its statement takes long. `served` is the connection that is currently checked out.
+    /// client appears to be stuck. dq's own clients, which do not compare the text, also learn of one that merely takes long. `served` is the connection that is currently checked out.
     pub(crate) fn expire_waiters(&mut self, served: Option<&Conn>) {
         let timeout_ms = self.settings.busy_timeout_ms;
         let now = self.now;
@@ -699,18 +702,20 @@ impl Replica {
                 Some(served) if served.id == id => Some(served),
                 _ => self.sessions.get(id),
             });
-            let message = holder.and_then(|holder| {
-                let why = match lock.activity()? {
-                    Activity::Running => long_statement(holder, self.sessions.stats.micros),
-                    _ => lock.why_stuck(now, holder.state())?,
-                };
-                Some(format!("{}: {} {why}", BUSY.message, holder.origin))
-            });
-            let message = message.unwrap_or_else(|| BUSY.message.to_owned());
-            expired.extend(late.into_iter().map(|id| (id, message.clone())));
+            let name_holder = |why: Option<String>| match holder.zip(why) {
+                Some((holder, why)) => format!("{}: {} {why}", BUSY.message, holder.origin),
+                None => BUSY.message.to_owned(),
+            };
+            let stuck = holder.and_then(|holder| lock.why_stuck(now, holder.state()));
+            let working = holder.and_then(|holder| long_write(holder, self.sessions.stats.micros));
+            let messages = (name_holder(stuck.clone()), name_holder(stuck.or(working)));
+            expired.extend(late.into_iter().map(|id| (id, messages.clone())));
         }
-        for (id, message) in expired {
-            self.with(id, |node, conn| node.refuse_busy(conn, &message));
+        for (id, (plain, detailed)) in expired {
+            self.with(id, |node, conn| {
+                let has_terms = (conn.session.as_ref()).is_some_and(|it| it.lock_wait_ms.is_some());
+                node.refuse_busy(conn, if has_terms { &detailed } else { &plain });
+            });
         }
     }
 
