@@ -98,7 +98,7 @@ fn signatures_name_only_stable_types() {
     // From the standard library, and from chrono, time, uuid, serde and futures, which a program asks for with a feature.
     const OUTSIDE: &str = "
         Arc AsRef Box Clone Copy Cow Debug Default Deref DerefMut Display Drop Duration FnMut FnOnce From FromStr Future Into
-        IntoIterator Option Output Path PathBuf RangeBounds Self Send Sized SocketAddr String Sync SystemTime ToOwned Vec
+        IntoIterator Option Output Path PathBuf RangeBounds Self Send Sized SocketAddr String Sync SystemTime ToOwned TryFrom Vec
         DateTime NaiveDate NaiveDateTime NaiveTime TimeZone Utc  Date OffsetDateTime PrimitiveDateTime Time  Uuid
         Deserialize DeserializeOwned Deserializer Serialize  FusedStream Stream  dq_client";
     let crates = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");

@@ -179,11 +179,16 @@ impl World {
         let stopping = *self.rng.pick(&voters);
         let leader = self.leader();
         self.stop_after(0, stopping);
-        let later = self.rng.below(12 * MS);
-        self.pass(later)?;
-        if self.with_role(Role::Voter).len() > voters.len() {
-            self.sites
-                .insert("crash-between-promotion-and-demotion".to_owned(), 1);
+        // A random time seldom falls between the two changes, so half of the runs wait for the first.
+        let is_aimed = self.rng.chance(500);
+        let steps = if is_aimed { 1000 } else { self.rng.below(120) };
+        for _ in 0..steps {
+            self.pass(MS / 10)?;
+            if is_aimed && self.with_role(Role::Voter).len() > voters.len() {
+                self.sites
+                    .insert("crash-between-promotion-and-demotion".to_owned(), 1);
+                break;
+            }
         }
         let crashing = self.rng.below(self.plan.nodes);
         let kind = *self.rng.pick(&[Crash::Kill, Crash::Power]);

@@ -84,8 +84,9 @@ impl World {
     pub(super) fn measure_leadership(&mut self, interval: u64) {
         let terms = self.processes().map(|p| p.machine.driver().term());
         let term = terms.max().unwrap_or(0);
-        let (first, last) = self.terms.get_or_insert((term, term));
-        *last = term.max(*first);
+        let (_, last) = self.terms.get_or_insert((term, term));
+        // All nodes may be down at the moment.
+        *last = term.max(*last);
         if self.leader().is_none() {
             self.leaderless += interval;
         }

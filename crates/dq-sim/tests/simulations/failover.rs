@@ -105,6 +105,7 @@ fn reads_stay_current_under_real_and_false_alarms() {
             (plan.mode, plan.program_reads) = (mode, true);
             (plan.chaos, plan.fault_interval) = (120_000 * MS, 2000 * MS);
         });
-        assert!(reports.iter().all(|report| report.elections > 2));
+        let elections = Vec::from_iter(reports.iter().map(|report| report.elections));
+        assert!(elections.iter().all(|n| *n > 2), "{mode:?}: {elections:?}");
     }
 }
