@@ -343,7 +343,10 @@ impl Driver {
     /// Sends a message, or holds it until the term is durable.
     pub(super) fn send_when_durable(&mut self, to: u64, message: Message) {
         match self.pending.iter_mut().rfind(|pending| pending.hard_state) {
-            Some(pending) => pending.held.push((to, message)),
+            Some(pending) => {
+                pending.held.push((to, message));
+                self.limit_held();
+            }
             None => self.send(to, message),
         }
     }
