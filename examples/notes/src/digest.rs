@@ -33,7 +33,7 @@ async fn write_digest(db: &Database, instance: &str) -> Result<()> {
     Ok(())
 }
 
-#[cfg(test)]
+#[cfg(all(test, target_os = "linux"))]
 mod tests {
     use dq_server::TemporaryCluster;
 

@@ -64,7 +64,6 @@ fn table() -> Vec<Row> {
         (encoded(&R::Identity), Certificate),
         (encoded(&R::Interrupt { db: 0 }), Certificate),
         (restrict(Rights::all()), Certificate),
-        (terms(), Certificate),
         (open(b"sales", 0), Read),
         (open(b"sales", 1), Read),
         (encoded(&R::Dump { name: b"sales" }), Read),
@@ -81,6 +80,7 @@ fn table() -> Vec<Row> {
     ];
     let with_session = [
         (prepare(0, SELECT.as_bytes()), Read),
+        (terms(), Read),
         (
             encoded(&R::Query {
                 db,

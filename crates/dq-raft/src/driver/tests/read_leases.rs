@@ -200,8 +200,10 @@ fn far_holder_loses_its_lease_until_it_is_near_again() {
 fn no_leader_is_elected_while_a_lease_of_the_last_one_runs() {
     let mut cluster = Cluster::of(&voters(5), ReadMode::Lease, &[2]);
     let term = cluster.driver(1).term();
-    let end = cluster.driver(1).read_leases_end() - cluster.nodes[&1].now;
     cluster.cut.extend([1, 2]);
+    // A message that is still on its way would show that the leader is alive.
+    cluster.pass(2);
+    let end = cluster.driver(1).read_leases_end() - cluster.nodes[&1].now;
     for id in 3..=5 {
         cluster.node(id).input(|driver, now| {
             driver.stream_closed(now, 1);
