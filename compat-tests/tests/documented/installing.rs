@@ -147,6 +147,7 @@ const CRATES: &[Step] = &[
     documented("cargo add tokio --features macros,rt-multi-thread,signal")
         .before(IN_NODE)
         .online(),
+    documented("cargo add log").before(IN_NODE).online(),
     aside("cargo run")
         .before(IN_NODE)
         .prints(r#"[(1, "hello")]"#)

@@ -18,6 +18,7 @@ impl Node {
     /// # Errors
     /// `NoLeader` and `Closed` as for a read. `Unsupported` if the leader runs C dqlite.
     pub fn databases(&self) -> Result<Vec<DatabaseInfo>> {
+        let _pass = self.readers().shared().gate.enter()?;
         // A leader that is cut off would list its own state too, so this is a read like any other.
         (self.readers().shared()).wait(Need::Latest, TIMEOUT)?;
         let mut databases = self.pool("").cluster().databases_at(self.address())?;

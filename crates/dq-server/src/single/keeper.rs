@@ -1,5 +1,6 @@
 //! The threads that acquire, renew and release the lease of one call of [`Node::single`](crate::Node::single).
 
+use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
@@ -87,6 +88,8 @@ struct Deadline {
     /// In milliseconds. It stays 0 once it has passed.
     at: AtomicU64,
     waker: AtomicWaker,
+    /// Held while the work is polled.
+    polling: Mutex<()>,
 }
 
 impl Deadline {
@@ -111,13 +114,18 @@ impl Deadline {
 }
 
 impl Tenure {
-    /// Completes when the work has to end.
-    pub(super) fn poll_end(&self, context: &mut Context<'_>) -> Poll<()> {
+    /// Polls the work, or returns `None` if it has to end.
+    pub(super) fn poll<F: Future>(
+        &self,
+        work: Pin<&mut F>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<F::Output>> {
+        let _polling = lock(&self.deadline.polling);
         self.deadline.waker.register(context.waker());
         if self.deadline.has_passed() {
-            Poll::Ready(())
+            Poll::Ready(None)
         } else {
-            Poll::Pending
+            work.poll(context).map(Some)
         }
     }
 
@@ -265,9 +273,13 @@ impl Thread {
                 let _ = finished.recv_timeout(DROP_TIMEOUT);
             }
         }
+        // Work that blocks in the middle of a poll is still running.
+        drop(lock(&deadline.polling));
         let released = holder.release();
+        // A refusal, as for a full disk, shows that the cluster is reachable.
+        let is_refused = (released.as_ref()).is_err_and(|it| it.kind() == ErrorKind::Sql);
         // The call may have been dropped.
-        let _ = verdict.send(!matches!(released, Ok(true)));
+        let _ = verdict.send(!is_refused && !matches!(released, Ok(true)));
         if let Err(error) = &released {
             log::info!("cannot release the lease {:?}: {error}", self.name);
         }

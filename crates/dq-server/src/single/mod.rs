@@ -9,7 +9,6 @@
 
 use std::future::poll_fn;
 use std::pin::pin;
-use std::task::Poll;
 use std::time::Duration;
 
 use dq_client::{Error, ErrorKind, Result};
@@ -123,11 +122,7 @@ impl Node {
             let outcome = {
                 let (readers, fence) = (readers.clone(), tenure.fence.clone());
                 let mut work = pin!(work(Lease { readers, fence }));
-                let run = poll_fn(|context| match tenure.poll_end(context) {
-                    Poll::Ready(()) => Poll::Ready(None),
-                    Poll::Pending => work.as_mut().poll(context).map(Some),
-                });
-                run.await
+                poll_fn(|context| tenure.poll(work.as_mut(), context)).await
             };
             let was_deposed = tenure.release().await;
             match outcome {

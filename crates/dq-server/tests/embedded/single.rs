@@ -133,6 +133,28 @@ async fn stop_releases_the_lease_of_a_call_that_nobody_polls() {
     assert_eq!(call.await.unwrap_err().kind(), ErrorKind::Closed);
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn stop_does_not_release_the_lease_of_work_that_blocks() {
+    let cluster = TemporaryCluster::start().unwrap();
+    let [node, other] = [1, 2].map(|index| cluster.node(index).unwrap());
+    let is_running = Arc::new(AtomicBool::new(false));
+    let (holder, flag) = (node.clone(), is_running.clone());
+    tokio::spawn(async move {
+        let work = async |_| {
+            flag.store(true, SeqCst);
+            tokio::task::block_in_place(|| thread::sleep(Duration::from_millis(1500)));
+            flag.store(false, SeqCst);
+            pending::<Result<()>>().await
+        };
+        holder.single("job", work).await
+    });
+    wait_for(TIMEOUT, "it runs", || is_running.load(SeqCst));
+    let next = other.single("job", async |_| Ok::<_, Error>(is_running.load(SeqCst)));
+    let (overlaps, stopped) = tokio::join!(next, node.stop_async());
+    stopped.unwrap();
+    assert!(!overlaps.unwrap());
+}
+
 #[tokio::test]
 async fn only_the_former_holders_own_handle_is_refused() {
     let node = Node::temporary().unwrap();
