@@ -105,6 +105,7 @@ const BENCHMARKS: &[Step] = &[
     documented("scripts/bench overhead")
         .after("--rounds 1 --duration 0.1")
         .prints(TABLE),
+    documented("scripts/bench streams").after("--rounds 1").prints(TABLE),
     documented("scripts/bench memory")
         .after("--sizes 0.1 --duration 0.1")
         .prints(TABLE),
