@@ -16,9 +16,11 @@ fn across_restart(server: &mut Server, before: &str, after: &str) -> String {
     let shell = shell.stdin(Stdio::piped()).stdout(Stdio::piped());
     let mut child = shell.stderr(Stdio::piped()).spawn().expect("it starts");
     let mut input = child.stdin.take().expect("piped");
-    writeln!(input, ".bail off\n{before}; SELECT 1;").expect("it reads");
+    writeln!(input, ".bail off\n{before}; SELECT 'idle';").expect("it reads");
     let mut output = BufReader::new(child.stdout.take().expect("piped"));
-    output.read_line(&mut String::new()).expect("it answers");
+    // `before` may print rows of its own.
+    let mut lines = (&mut output).lines().map_while(Result::ok);
+    assert!(lines.any(|line| line == "idle"), "the shell has ended");
     server.stop().expect("it stops");
     lead_again(server);
     writeln!(input, "{after};").expect("it reads");
