@@ -35,12 +35,16 @@ pub(crate) fn holder(dir: &Path) -> Option<u32> {
         minor(lock.st_dev),
         lock.st_ino
     );
-    let locks = std::fs::read_to_string("/proc/locks").ok()?;
-    locks.lines().find_map(|line| {
+    let process_in = |line: &str| {
         let fields: Vec<&str> = line.split_whitespace().collect();
         match fields[..] {
             [_, "FLOCK", _, _, process, of, ..] if of == file => process.parse().ok(),
             _ => None,
         }
+    };
+    // The kernel resumes each read at a position in its list, and so skips a line if another lock is released meanwhile.
+    (0..5).find_map(|_| {
+        let locks = std::fs::read_to_string("/proc/locks").ok()?;
+        locks.lines().find_map(process_in)
     })
 }
