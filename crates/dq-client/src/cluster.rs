@@ -11,7 +11,9 @@ use crate::config::Config;
 use crate::conn::Conn;
 use crate::error::{Error, ErrorKind, Result};
 use crate::leader::{self, Connector, Leader};
-use crate::reports::{ActiveStatement, DatabaseFile, DatabaseInfo, Metadata, NodeStatus};
+use crate::reports::{
+    ActiveStatement, DatabaseFile, DatabaseInfo, Metadata, NodeStatus, SlowStatement,
+};
 use crate::roster::{Greeting, Roster};
 use crate::store::{Member, NodeStore};
 use crate::value::without_nul;
@@ -310,6 +312,32 @@ impl<'c> Cluster<'c> {
             Ok(())
         });
         if_supported(result.map(|()| statements))
+    }
+
+    /// Returns the recent slow statements of the node at `address`, oldest first.
+    ///
+    /// # Errors
+    /// Fails if the node is unreachable, does not record them (code 12), or does not know the request.
+    #[doc(hidden)]
+    pub fn slow_statements_at(&self, address: &str) -> Result<Vec<SlowStatement>> {
+        let mut statements = Vec::new();
+        let mut conn = self.connect_to(address)?;
+        let micros = |n: &i64| Duration::from_micros(n.cast_unsigned());
+        rows(&mut conn, &Request::SlowStatements, |names, row| {
+            let mut one = SlowStatement::default();
+            for (name, value) in names.iter().zip(row) {
+                match (*name, value) {
+                    (b"ago_us", ValueRef::Integer(n)) => one.age = micros(n),
+                    (b"duration_us", ValueRef::Integer(n)) => one.duration = micros(n),
+                    (b"database", ValueRef::Text(text)) => one.database = lossy(text),
+                    (b"sql", ValueRef::Text(text)) => one.sql = lossy(text),
+                    _ => {}
+                }
+            }
+            statements.push(one);
+            Ok(())
+        })?;
+        Ok(statements)
     }
 
     /// Cancels the statement with this [ID](ActiveStatement::id) on the node at `address`.

@@ -8,7 +8,7 @@ pub use crate::conn::relay;
 pub use crate::names::{Names, OldAddresses};
 pub use crate::obstacle::Obstacle;
 pub use crate::pool::PoolGroup;
-pub use crate::reports::{ActiveStatement, DatabaseFile, Metadata, NodeStatus};
+pub use crate::reports::{ActiveStatement, DatabaseFile, Metadata, NodeStatus, SlowStatement};
 pub use crate::retry::{AttemptError, Attempts, RetryOn};
 pub use crate::roster::{Identity, LocalNode, Roster};
 pub use crate::rows::local;

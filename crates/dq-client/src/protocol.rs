@@ -390,7 +390,8 @@ fn expected(request: &Request<'_>) -> Expected {
         | Request::QuerySql { .. }
         | Request::Databases
         | Request::Status
-        | Request::Statements => {
+        | Request::Statements
+        | Request::SlowStatements => {
             return Expected::Rows;
         }
         Request::Leader => response_type::SERVER,

@@ -59,6 +59,20 @@ pub struct NodeStatus {
     pub report: NodeReport,
 }
 
+/// An entry in a node's log of slow statements.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[non_exhaustive]
+pub struct SlowStatement {
+    /// Time since it ended.
+    pub age: Duration,
+    /// How long it took, or had taken when its client left.
+    pub duration: Duration,
+    /// Name of the database.
+    pub database: String,
+    /// The first 1,000 bytes of the SQL.
+    pub sql: String,
+}
+
 /// A client connection that has a running or waiting statement, or an open transaction.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 #[non_exhaustive]

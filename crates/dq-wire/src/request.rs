@@ -145,6 +145,8 @@ pub enum Request<'a> {
     /// List running and waiting client statements, encoded like [`Request::Databases`]. The response is ROWS with named
     /// columns.
     Statements,
+    /// List the most recent slow statements, encoded like [`Request::Databases`]. The response is ROWS with named columns.
+    SlowStatements,
     /// Cancel another connection's statement: INTERRUPT with [`SCHEMA_DQ`].
     EndStatement {
         /// Its ID in the response to [`Request::Statements`].
@@ -323,6 +325,7 @@ impl<'a> Request<'a> {
                     (SCHEMA_DQ, FORMAT_DATABASES) => Request::Databases,
                     (SCHEMA_DQ, FORMAT_STATUS) => Request::Status,
                     (SCHEMA_DQ, FORMAT_STATEMENTS) => Request::Statements,
+                    (SCHEMA_DQ, FORMAT_SLOW_STATEMENTS) => Request::SlowStatements,
                     (SCHEMA_DQ, FORMAT_HANDOVER) => Request::Handover {
                         id: r.u64()?,
                         term: r.u64()?,
@@ -367,7 +370,8 @@ impl<'a> Request<'a> {
             | Request::Databases
             | Request::Status
             | Request::Handover { .. }
-            | Request::Statements => request_type::CLUSTER,
+            | Request::Statements
+            | Request::SlowStatements => request_type::CLUSTER,
             Request::Transfer { .. } => request_type::TRANSFER,
             Request::Describe { .. } | Request::Identity => request_type::DESCRIBE,
             Request::Weight { .. } => request_type::WEIGHT,
@@ -452,6 +456,10 @@ impl<'a> Request<'a> {
                 schema = SCHEMA_DQ;
                 put_u64(out, FORMAT_STATEMENTS);
             }
+            Request::SlowStatements => {
+                schema = SCHEMA_DQ;
+                put_u64(out, FORMAT_SLOW_STATEMENTS);
+            }
             Request::EndStatement { id } => {
                 schema = SCHEMA_DQ;
                 put_u64(out, *id);
@@ -523,6 +531,9 @@ const FORMAT_STATEMENTS: u64 = 115;
 /// The format word of [`Request::Handover`]. 116 is that of [`Restrict`](crate::rights::Restrict), and 118 that of
 /// [`Terms`](crate::terms::Terms).
 const FORMAT_HANDOVER: u64 = 117;
+
+/// The format word of [`Request::SlowStatements`].
+const FORMAT_SLOW_STATEMENTS: u64 = 119;
 
 /// Checks that the request type supports the schema. CONNECT leaves the client protocol, so its schema is ignored.
 fn check_schema(header: &Header) -> Result<(), RequestError> {

@@ -205,6 +205,7 @@ impl<'c> Server<'c> {
                 });
             }
             Request::Statements
+            | Request::SlowStatements
             | Request::EndStatement { .. }
             | Request::ReadIndex
             | Request::FollowerReadIndex(_) => return Err(ask_a_member("is not a node")),

@@ -159,6 +159,7 @@ proptest! {
             Request::Databases,
             Request::Status,
             Request::Statements,
+            Request::SlowStatements,
             Request::Handover { id: a, term: b },
             Request::EndStatement { id: a },
             Request::Transfer { id: a },

@@ -269,6 +269,7 @@ fn requests_match_the_spec() {
     examples.request("databases", &Request::Databases);
     examples.request("status", &Request::Status);
     examples.request("statements", &Request::Statements);
+    examples.request("slow-statements", &Request::SlowStatements);
     examples.request("handover", &Request::Handover { id: 2, term: 3 });
     examples.request("end-statement", &Request::EndStatement { id: 7 });
     examples.request("identity", &Request::Identity);

@@ -60,6 +60,7 @@ fn table() -> Vec<Row> {
         (encoded(&R::Databases), Certificate),
         (encoded(&R::Status), Certificate),
         (encoded(&R::Statements), Certificate),
+        (encoded(&R::SlowStatements), Certificate),
         (encoded(&R::Describe { format: 0 }), Certificate),
         (encoded(&R::Identity), Certificate),
         (encoded(&R::Interrupt { db: 0 }), Certificate),

@@ -90,7 +90,9 @@ pub(super) fn required<'a>(request: &Request<'a>) -> Option<Right<'a>> {
         | Request::ReadIndex
         | Request::FollowerReadIndex(_) => None,
         // The responses leave out the databases that the client may not read.
-        Request::Databases | Request::Status | Request::Statements => None,
+        Request::Databases | Request::Status | Request::Statements | Request::SlowStatements => {
+            None
+        }
         // These only reach the connection's own session, as a batch does.
         Request::Prepare { .. }
         | Request::Exec { .. }

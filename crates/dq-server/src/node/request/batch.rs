@@ -22,6 +22,7 @@ use crate::exec::{Batch, Cursor, Handle, Outcome, Source, Work};
 use crate::freshness::{Need, Verdict, Wait};
 use crate::node::sessions::connection::{Conn, ConnId};
 use crate::node::{Replica, RunTime, ruled_out};
+use crate::sql::until_nul;
 use crate::transaction::{Transaction, refusal_rolls_back};
 
 /// The time slice after which a batch lets waiting writers go first.
@@ -52,6 +53,18 @@ pub struct BatchState {
     statement_began: u64,
     /// The longest statement so far and its duration. It represents the request in the slow statement log.
     longest: Option<(u64, Source)>,
+}
+
+impl BatchState {
+    /// Returns the longest of the finished statements, unless the current one has taken longer by `now`, in microseconds.
+    pub(crate) fn longest_earlier(&self, now: u64) -> Option<&[u8]> {
+        match &self.longest {
+            Some((took, Source::Text(sql))) if self.statement_began + took >= now => {
+                Some(until_nul(sql.rest(0)))
+            }
+            _ => None,
+        }
+    }
 }
 
 impl Conn {

@@ -475,6 +475,7 @@ impl Replica {
             WireRequest::Databases => self.list_databases(conn),
             WireRequest::Status => self.send_status(conn),
             WireRequest::Statements => self.list_statements(conn),
+            WireRequest::SlowStatements => self.list_slow_statements(conn),
             WireRequest::EndStatement { id } => self.end_statement(conn, id),
             WireRequest::Describe { format } => self.describe(conn, format),
             WireRequest::Identity => self.send_identity(conn),

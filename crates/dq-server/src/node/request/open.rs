@@ -365,6 +365,8 @@ impl Replica {
         self.leadership.transfer.deferred.remove(&id);
         self.leadership.reads.forget(id);
         self.leadership.reads.forget(SESSION_READS + id);
+        let slow_ms = self.settings.slow_statement_ms;
+        self.sessions.stats.record_abandoned(slow_ms, conn);
         self.sessions.forget(conn);
         self.databases.pins.unpin(id);
         self.leave_database(conn);

@@ -3,6 +3,10 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use dq_wire::rights::Right;
+use dq_wire::{RowsEncoder, RowsEnd, ValueRef};
+
+use super::activity;
 use super::connection::Conn;
 use crate::exec::Source;
 use crate::metrics::{Counters, Levels, MemberMetrics, SlowStatement};
@@ -36,15 +40,12 @@ impl Stats {
         conn: &Conn,
         source: Option<Source>,
     ) {
-        let now = self.micros;
-        self.counters.record_response(conn.asked, now);
-        let duration_us = now.saturating_sub(conn.asked.1);
-        let (Some(slow_ms), Some(source), Some(session)) = (slow_ms, source, &conn.session) else {
+        self.counters.record_response(conn.asked, self.micros);
+        let duration_us = self.duration_if_slow(slow_ms, conn);
+        let (Some(duration_us), Some(source), Some(session)) = (duration_us, source, &conn.session)
+        else {
             return;
         };
-        if duration_us < slow_ms.saturating_mul(1000) {
-            return;
-        }
         let sql = match &source {
             Source::Text(sql) => until_nul(sql.rest(0)),
             Source::Prepared(id) => {
@@ -55,6 +56,26 @@ impl Stats {
             }
         };
         self.add_slow(log_slow_statement(&session.database, sql, duration_us));
+    }
+
+    /// Logs the statement in flight on a connection that is closing, if it has taken at least `slow_ms`. Closing is how
+    /// a client gives up at its own timeout.
+    pub(crate) fn record_abandoned(&mut self, slow_ms: Option<u64>, conn: &Conn) {
+        let (Some(duration_us), Some(session)) =
+            (self.duration_if_slow(slow_ms, conn), &conn.session)
+        else {
+            return;
+        };
+        let earlier = conn.batch().and_then(|it| it.longest_earlier(self.micros));
+        if let Some(sql) = earlier.or_else(|| activity::text(conn)) {
+            self.add_slow(log_slow_statement(&session.database, sql, duration_us));
+        }
+    }
+
+    /// Returns the age of a connection's latest request in microseconds, if that is at least `slow_ms`.
+    fn duration_if_slow(&self, slow_ms: Option<u64>, conn: &Conn) -> Option<u64> {
+        let duration_us = self.micros.saturating_sub(conn.asked.1);
+        (duration_us >= slow_ms?.saturating_mul(1000)).then_some(duration_us)
     }
 
     fn add_slow(&mut self, slow: SlowStatement) {
@@ -87,6 +108,27 @@ impl Replica {
     /// Lists a slow read of the host application among the slow statements.
     pub(crate) fn add_slow_read(&mut self, slow: SlowStatement) {
         self.sessions.stats.add_slow(slow);
+    }
+
+    /// Handles SLOW_STATEMENTS: lists those on the databases that the client may read.
+    pub(crate) fn list_slow_statements(&mut self, conn: &mut Conn) {
+        if self.settings.slow_statement_ms.is_none() {
+            return self.refuse(conn, 12, "this node does not record slow statements");
+        }
+        let names = [&b"ago_us"[..], b"duration_us", b"database", b"sql"];
+        let mut rows = RowsEncoder::begin(Vec::new(), names);
+        let stats = &self.sessions.stats;
+        for (at, slow) in &stats.slow {
+            if conn.access.allows(Right::Read(slow.database.as_bytes())) {
+                rows.push_row(&[
+                    ValueRef::Integer(stats.micros.saturating_sub(*at) as i64),
+                    ValueRef::Integer(slow.duration_us as i64),
+                    ValueRef::Text(slow.database.as_bytes()),
+                    ValueRef::Text(until_nul(slow.sql.as_bytes())),
+                ]);
+            }
+        }
+        self.send(conn, vec![rows.finish(RowsEnd::Done).into()], false);
     }
 
     /// Sets the current time in microseconds, for measuring durations. If it is never set, all durations are 0.
