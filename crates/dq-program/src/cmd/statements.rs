@@ -10,7 +10,7 @@ use dq_client::{Cluster, Member};
 use serde::Serialize;
 
 use crate::connect::Target;
-use crate::status::rough;
+use crate::status::{ask_each, rough};
 use crate::{Result, json};
 
 #[derive(Debug, Args)]
@@ -99,8 +99,10 @@ pub(crate) fn gather<'m>(
     members: impl IntoIterator<Item = &'m Member>,
 ) -> (Vec<(u64, ActiveStatement)>, Vec<String>) {
     let (mut listed, mut silent) = (Vec::new(), Vec::new());
-    for Member { id, address, .. } in members {
-        match cluster.statements_at(address) {
+    let members = Vec::from_iter(members);
+    let ask = |member: &&'m Member| (*member, cluster.statements_at(&member.address));
+    for (Member { id, address, .. }, answer) in ask_each(&members, ask) {
+        match answer {
             Ok(Some(statements)) => {
                 listed.extend(statements.into_iter().map(|statement| (*id, statement)));
             }

@@ -3,7 +3,7 @@
 //! ```text
 //!   connections (server.rs) ─▶ router.rs ─┬─ csrf.rs      refuses cross-site requests
 //!                                         ├─ auth/        checks passwords, certificates and permissions
-//!                                         ├─▶ dashboard/  /
+//!                                         ├─▶ dashboard/  /, /page.json, /page/
 //!                                         ├─▶ health.rs   /metrics, /livez, /readyz, /status, /nodes, /leader
 //!                                         ├─▶ members.rs  /remove, POST /leader
 //!                                         ├─▶ databases/  /db/backup, /db/load
@@ -45,7 +45,7 @@ use nix::sys::resource::{Resource, getrlimit, setrlimit};
 pub(crate) use self::auth::{COSTS, PASSWORD_MAX, fits_bcrypt};
 use self::auth::{Gate, Passwords};
 use self::csrf::{CsrfGuard, host_of};
-use self::dashboard::Dashboard;
+use self::dashboard::{Console, Dashboard};
 use self::databases::Databases;
 use self::health::Health;
 use self::members::Membership;
@@ -324,7 +324,7 @@ impl Sockets<'_> {
             None => Config::new(),
         };
         let (mut sql, mut databases, mut names, mut is_public) = (None, None, None, false);
-        let mut sql_needs_certificate = false;
+        let (mut console, mut sql_needs_certificate) = (None, false);
         if let Some((listener, local)) = self.http {
             log::info!("HTTP at {}", url.unwrap_or_default());
             let is_for_all = options.runs_sql(local, !self.allows_plain);
@@ -342,6 +342,7 @@ impl Sockets<'_> {
                     .attempt_timeout(search);
                 databases = Some(Databases::new(config.clone(), node, statement_timeout));
                 let foreign_keys = options.http_foreign_keys == Switch::On;
+                console = Some(Console::new(config.clone(), node, foreign_keys));
                 let streams = self.capacity.streams as usize;
                 sql = Some(Sql::new(config, node, streams, foreign_keys));
             }
@@ -381,6 +382,7 @@ impl Sockets<'_> {
             meter: node.meter().clone(),
             sql,
             databases,
+            console,
             sql_needs_certificate,
         };
         Server::start(ports, site).map(Some)

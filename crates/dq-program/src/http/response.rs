@@ -14,8 +14,6 @@ pub(super) type HttpResponse = Response<Either<Full<Bytes>, Stream>>;
 /// Prometheus' text exposition format.
 pub(super) const METRICS: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-pub(super) const HTML: &str = "text/html; charset=utf-8";
-
 const JSON: &str = "application/json; charset=utf-8";
 
 const TEXT: &str = "text/plain; charset=utf-8";
@@ -115,6 +113,14 @@ pub(super) fn json(content: impl Into<Bytes>) -> HttpResponse {
 pub(super) fn text(status: StatusCode, content: impl Into<Bytes>) -> HttpResponse {
     let mut response = with_content(TEXT, content);
     *response.status_mut() = status;
+    response
+}
+
+/// Returns a response whose parts reach the client at once. By default, nginx holds them back until its buffer is full.
+pub(super) fn unbuffered(content_type: &'static str, content: Stream) -> HttpResponse {
+    let mut response = with_content(content_type, "").map(|_| Either::Right(content));
+    let headers = response.headers_mut();
+    headers.insert("x-accel-buffering", HeaderValue::from_static("no"));
     response
 }
 

@@ -5,14 +5,14 @@ use std::sync::Arc;
 
 use dq_server::internals::Meter;
 use hyper::body::Incoming;
-use hyper::header::{CONNECTION, HeaderName, HeaderValue};
+use hyper::header::{CONNECTION, HeaderName, HeaderValue, WWW_AUTHENTICATE};
 use hyper::http::request::Parts;
 use hyper::{Method, Request, StatusCode};
 
 use super::auth::{Access, Gate, Permission};
 use super::client::Client;
 use super::csrf::{CsrfGuard, is_of_type};
-use super::dashboard::Dashboard;
+use super::dashboard::{self, Console, Dashboard};
 use super::databases::Databases;
 use super::health::Health;
 use super::members::Membership;
@@ -24,6 +24,10 @@ use super::sql::{Endpoint, Sql};
 /// The header in which rqlite's clients look for its version, and the version whose API this is.
 const VERSION: HeaderName = HeaderName::from_static("x-rqlite-version");
 const RQLITE: &str = concat!("v10.0.0+dq.", env!("CARGO_PKG_VERSION"));
+
+/// The header of the dashboard's own requests. They get no challenge for a password, since the browser would open a dialog
+/// at every poll, and keep the request waiting.
+const BACKGROUND: HeaderName = HeaderName::from_static("x-dq-dashboard");
 
 /// How many requests without SQL may wait for another node at once, each on a thread. Others queue.
 pub(super) const SLOW_ROUTES_MAX: usize = 64;
@@ -42,6 +46,8 @@ pub(super) enum Scope {
 enum Handler {
     Page,
     PageFacts,
+    Run,
+    CancelRun,
     Metrics,
     Live,
     Ready,
@@ -59,8 +65,8 @@ enum Handler {
 
 impl Handler {
     fn uses_database(self) -> bool {
-        use Handler::{Backup, Load, QueryInUrl, Sql, Watch};
-        matches!(self, QueryInUrl | Sql(_) | Watch | Backup | Load)
+        use Handler::{Backup, Load, QueryInUrl, Run, Sql, Watch};
+        matches!(self, QueryInUrl | Sql(_) | Watch | Backup | Load | Run)
     }
 
     fn may_write(self) -> bool {
@@ -77,6 +83,9 @@ impl Handler {
 const ROUTES: &[(&str, &str, Permission, Handler)] = &[
     ("GET",    "/",           Permission::Ui,        Handler::Page),
     ("GET",    "/page.json",  Permission::Ui,        Handler::PageFacts),
+    ("GET",    "/page/alive", Permission::Ui,        Handler::Live),
+    ("POST",   "/page/run",   Permission::Query,     Handler::Run),
+    ("DELETE", "/page/run",   Permission::Query,     Handler::CancelRun),
     ("GET",    "/metrics",    Permission::Status,    Handler::Metrics),
     ("GET",    "/livez",      Permission::Ready,     Handler::Live),
     ("GET",    "/readyz",     Permission::Ready,     Handler::Ready),
@@ -108,6 +117,8 @@ pub(super) struct Router {
     pub(super) sql: Option<Sql>,
     /// As `sql`.
     pub(super) databases: Option<Databases>,
+    /// As `sql`.
+    pub(super) console: Option<Console>,
     /// SQL is allowed only for clients with a certificate, although the port admits others too.
     pub(super) sql_needs_certificate: bool,
     pub(super) meter: Meter,
@@ -125,10 +136,14 @@ impl Router {
         scope: Scope,
         client: &Client,
     ) -> HttpResponse {
+        let is_background = request.headers().contains_key(BACKGROUND);
         let served = self.serve(request, scope, client).await;
         let mut response = served.unwrap_or_else(HttpResponse::from);
         let headers = response.headers_mut();
         headers.insert(VERSION, HeaderValue::from_static(RQLITE));
+        if is_background {
+            headers.remove(WWW_AUTHENTICATE);
+        }
         if scope == Scope::Probes || client.is_stream() {
             headers.insert(CONNECTION, HeaderValue::from_static("close"));
         }
@@ -163,7 +178,7 @@ impl Router {
         let access = self
             .gate
             .admit(&parts.headers, client, permission, database);
-        let access = &*access.await?;
+        let access = &access.await?;
         // Commands call it `--database`. If it were ignored, the request would use the wrong database.
         let mut named = parameters.all("database");
         if handler.uses_database() && named.any(|it| !it.is_empty() && it != database) {
@@ -188,7 +203,7 @@ impl Router {
         handler: Handler,
         (parts, body): (&Parts, Incoming),
         parameters: &Parameters,
-        access: &Access,
+        access: &Arc<Access>,
         client: &Client,
     ) -> Result<HttpResponse, Failure> {
         let _turn = match handler {
@@ -204,11 +219,20 @@ impl Router {
         match handler {
             Handler::StepDown | Handler::Remove if is_stranger => Err(refused()),
             _ if is_stranger && handler.uses_database() => Err(refused()),
-            Handler::Page => Ok(self.page.html()),
+            Handler::Page => Ok(dashboard::file(parts.uri.path())),
+            // A browser sends a password unasked only below the directory that has asked for it, so logins happen here.
+            Handler::PageFacts if parameters.has("login") && !access.sees(access.database()) => {
+                Err(access.refuse(Permission::Query))
+            }
             Handler::PageFacts => {
                 let metrics = self.health.read().await?;
-                Ok(self.page.facts(&metrics, access, is_stranger).await)
+                self.page.facts(&metrics, access, is_stranger).await
             }
+            Handler::Run => {
+                let script = self.sql()?.read_body(body, client).await?;
+                self.console()?.run(script, parameters, access, client)
+            }
+            Handler::CancelRun => self.console()?.cancel(parameters),
             Handler::Metrics | Handler::Live | Handler::Ready => {
                 self.probe(handler, parameters).await
             }
@@ -257,6 +281,10 @@ impl Router {
         self.sql().map(|_| &self.changes)
     }
 
+    fn console(&self) -> Result<&Console, Failure> {
+        self.console.as_ref().ok_or_else(refused)
+    }
+
     fn databases(&self) -> Result<&Databases, Failure> {
         self.databases.as_ref().ok_or_else(refused)
     }
@@ -267,6 +295,7 @@ impl Router {
 }
 
 fn route(method: &Method, path: &str) -> Result<(Permission, Handler), Failure> {
+    let path = if dashboard::has_file(path) { "/" } else { path };
     let routes = || ROUTES.iter().filter(|route| route.1 == path);
     // A backup is too expensive to make for its headers alone.
     let method = match method.as_str() {

@@ -33,8 +33,11 @@ use super::router::{Router, SLOW_ROUTES_MAX, Scope};
 use super::transport::Transport;
 
 /// Threads for blocking work, with a few spare for requests without SQL.
-const THREADS_MAX: usize =
-    super::sql::THREADS_MAX + super::databases::THREADS_MAX + SLOW_ROUTES_MAX + 8;
+const THREADS_MAX: usize = super::sql::THREADS_MAX
+    + super::databases::THREADS_MAX
+    + super::dashboard::THREADS_MAX
+    + SLOW_ROUTES_MAX
+    + 8;
 
 /// Connections that may wait to be accepted. With the default of 128, the kernel drops many when browsers reconnect
 /// together.

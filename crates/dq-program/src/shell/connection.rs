@@ -67,7 +67,7 @@ pub(crate) struct Link {
     has_settings: bool,
     transaction: Transaction,
     /// SQLite's code, if the last statement has failed with one.
-    pub(super) error_code: Option<i32>,
+    pub(crate) error_code: Option<i32>,
     /// Whether the shell is interactive, and so reports waiting for a leader.
     pub(super) announces_waits: bool,
     pub(crate) interrupt: SharedInterrupt,
@@ -76,6 +76,9 @@ pub(crate) struct Link {
 /// The reason why statements are refused while a transaction is lost.
 pub(super) const LOST: &str =
     "the transaction is lost: statements are skipped up to COMMIT or ROLLBACK";
+
+/// Ends the error of a write whose outcome is unknown.
+const IN_DOUBT: &str = "; it may have been carried out all the same";
 
 /// Advice for when a cluster has lost its leader.
 const NO_LEADER: &str = "`dq-server status` says what to do";
@@ -168,6 +171,11 @@ impl Link {
         self.transaction != Transaction::None
     }
 
+    /// Returns whether the user has interrupted the running input.
+    pub(crate) fn is_interrupted(&self) -> bool {
+        lock(&self.interrupt).state == Activity::Interrupted
+    }
+
     /// Runs one statement and passes its rows to `f`.
     pub(crate) fn run(
         &mut self,
@@ -233,12 +241,8 @@ impl Link {
         self.failed(effect, kind, &error)
     }
 
-    fn is_interrupted(&self) -> bool {
-        lock(&self.interrupt).state == Activity::Interrupted
-    }
-
     /// Returns `changes()` and `total_changes()`, each unless it was lost with a connection.
-    pub(super) fn changes(&mut self) -> [Option<i64>; 2] {
+    pub(crate) fn changes(&mut self) -> [Option<i64>; 2] {
         let session = self.connection.as_mut();
         session.map_or([None; 2], |session| self.settings.changes(session))
     }
@@ -258,7 +262,7 @@ impl Link {
             explain(error)
         };
         if error.outcome() == Outcome::Unknown && kind != StatementKind::Query {
-            text += "; it may have been carried out all the same";
+            text += IN_DOUBT;
         }
         // At the prompt too, since the rest of the transaction may have been pasted already.
         let is_skipped = error.kind() == ErrorKind::Busy
@@ -287,6 +291,29 @@ impl Link {
     pub(super) fn roll_back(&mut self) {
         self.lose_transaction();
         self.transaction = Transaction::None;
+    }
+
+    /// Rolls back the transaction, if there is one, and adds that to the text of the error that has ended it.
+    pub(crate) fn roll_back_after(&mut self, text: String) -> String {
+        if !self.is_in_transaction() {
+            return text;
+        }
+        self.roll_back();
+        let cause = text.strip_suffix(&format!("; {LOST}")).unwrap_or(&text);
+        let cause = cause.strip_suffix(IN_DOUBT).unwrap_or(cause);
+        format!("{cause}; the whole transaction is rolled back")
+    }
+
+    /// Ends a script.
+    ///
+    /// # Errors
+    /// It has left a transaction open.
+    pub(crate) fn finish(&mut self) -> Result<(), ShellError> {
+        if self.is_in_transaction() {
+            self.roll_back();
+            bail!("the transaction was not committed, and is rolled back");
+        }
+        Ok(())
     }
 
     /// Returns true unless foreign keys are known to be off.

@@ -28,7 +28,7 @@ use crossbeam_channel::{RecvTimeoutError, Sender, bounded};
 use dq_client::Pool;
 use encoding_rs::Encoding;
 
-use self::connection::{LOST, Link};
+pub(crate) use self::connection::{Activity, Link, SharedInterrupt};
 use self::output::plan;
 use self::output::plan::Explained;
 use self::output::{Mode, Output};
@@ -148,7 +148,7 @@ impl Sql {
         let on_terminal = io::stdout().is_terminal();
         let reads_terminal = io::stdin().is_terminal() && self.takes_input();
         let interactive = on_terminal && reads_terminal;
-        let interrupt = connection::SharedInterrupt::default();
+        let interrupt = SharedInterrupt::default();
         if interactive {
             // Before any other thread starts, so that only one thread receives the signal.
             terminal::on_interrupt(&interrupt);
@@ -429,7 +429,7 @@ impl<'s, W: Write> Shell<'s, W> {
             Err(ShellError::Statement(mut text)) => {
                 let stops = self.bail.unwrap_or(!self.is_typed());
                 if stops && !(self.has_typed_transaction && self.depth > 0) {
-                    text = self.roll_back(text);
+                    text = self.link.roll_back_after(text);
                 }
                 // Keeps results and errors in order when both go to one terminal.
                 self.output.out.flush()?;
@@ -445,22 +445,10 @@ impl<'s, W: Write> Shell<'s, W> {
         }
     }
 
-    /// Rolls back the transaction, if there is one, and adds that to the text of the error that has ended it.
-    fn roll_back(&mut self, text: String) -> String {
-        if !self.link.is_in_transaction() {
-            return text;
-        }
-        self.link.roll_back();
-        let cause = text.strip_suffix(&format!("; {LOST}")).unwrap_or(&text);
-        format!("{cause}; the whole transaction is rolled back")
-    }
-
     /// Finishes the input. A transaction that is still open is rolled back when the session closes.
     fn finish(&mut self) -> io::Result<()> {
-        if self.link.is_in_transaction() {
-            self.link.roll_back();
-            let text = "the transaction was not committed, and is rolled back".to_owned();
-            self.conclude(&self.began_at.clone(), Err(text.into()))?;
+        if let Err(error) = self.link.finish() {
+            self.conclude(&self.began_at.clone(), Err(error))?;
         }
         self.output.out.flush()
     }

@@ -18,6 +18,14 @@ pub(crate) fn plain<'v>(value: &ValueRef<'v>) -> Cow<'v, [u8]> {
     }
 }
 
+/// Returns a value as it is stored. Unless the server `sends_null` as such, an empty date stands for it.
+pub(crate) fn stored(value: ValueRef<'_>, sends_null: bool) -> ValueRef<'_> {
+    match value {
+        ValueRef::Iso8601(b"") if !sends_null => ValueRef::Null,
+        value => value,
+    }
+}
+
 /// Reads the rest of a result as strings. NULL becomes an empty string.
 pub(crate) fn strings(rows: &mut Rows<'_>) -> dq_client::Result<Vec<Vec<String>>> {
     let mut all = Vec::new();

@@ -12,6 +12,9 @@ const RECOVER: &str = "if the majority is permanently lost, stop the node with t
 /// Where the cluster may still be intact, the advice names the manual, with its precautions, instead of the command.
 const SEE_RECOVERY: &str = "see \"Recover from a lost majority\" in docs/RECOVERY.md";
 
+/// It names the command, because the dashboard shows the same advice.
+const ASK_ALL: &str = "run `dq-server status --server` with all current nodes";
+
 impl Report {
     /// Returns why a member must not be removed, if the remaining voters would not form a majority.
     pub(crate) fn objection_to_removal(&self, id: u64) -> Option<String> {
@@ -142,8 +145,7 @@ impl Report {
         let gone = names(&gone);
         if let Some(id) = self.findings.removed {
             return Some(format!(
-                "Node {id} was removed from the cluster, so its member list may be out of date: pass all current \
-                 nodes as --server, or start {gone}."
+                "Node {id} was removed from the cluster, so its member list may be out of date: {ASK_ALL}, or start {gone}."
             ));
         }
         let if_lost = format!(" If the voters are permanently lost, {SEE_RECOVERY}.");
@@ -158,8 +160,7 @@ impl Report {
         let roles: Vec<Role> = self.responding().map(|seen| seen.member.role).collect();
         (!roles.is_empty() && roles.iter().all(|role| *role == Role::Spare)).then(|| {
             format!(
-                "Only spares respond, and their member lists may be out of date: pass all current nodes as --server, \
-                 or start {gone}.{if_lost}"
+                "Only spares respond, and their member lists may be out of date: {ASK_ALL}, or start {gone}.{if_lost}"
             )
         })
     }
@@ -220,9 +221,7 @@ impl Report {
         let is_led = has_leader || self.findings.distant_leader.is_some();
         if may_be_lost && !is_led && !has_majority && self.findings.moved.is_empty() {
             // A spare or a removed node may not know that its list is old.
-            steps.push(
-                "if this member list is out of date, pass all current nodes as --server".to_owned(),
-            );
+            steps.push(format!("if this member list is out of date, {ASK_ALL}"));
             steps.push(RECOVER.to_owned());
         }
         if !is_led && !has_majority && !self.findings.moved.is_empty() {

@@ -21,6 +21,7 @@ mod survey;
 pub(crate) use json::ReportJson;
 pub(crate) use notes::rough;
 use survey::Findings;
+pub(crate) use survey::ask_each;
 
 /// A member's response.
 #[derive(Debug, Clone, PartialEq, Eq)]

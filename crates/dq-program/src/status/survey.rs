@@ -219,7 +219,7 @@ fn moved(members: &[Member], views: &[View]) -> Vec<(Member, String)> {
 }
 
 /// Asks concurrently, so that the timeouts of silent nodes do not add up.
-fn ask_each<T: Sync, R: Send>(all: &[T], ask: impl Fn(&T) -> R + Sync) -> Vec<R> {
+pub(crate) fn ask_each<T: Sync, R: Send>(all: &[T], ask: impl Fn(&T) -> R + Sync) -> Vec<R> {
     std::thread::scope(|scope| {
         let asked: Vec<_> = all.iter().map(|one| scope.spawn(|| ask(one))).collect();
         asked.into_iter().flat_map(|one| one.join()).collect()

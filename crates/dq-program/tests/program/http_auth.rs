@@ -274,10 +274,13 @@ const SELECT: &str = r#"["SELECT * FROM t"]"#;
 const REPLACE: &str = r#"["REPLACE INTO t VALUES (1)"]"#;
 
 /// Every route: its method, its path, a body, the permission that it needs, and its status with that permission. The
-/// bodies for membership changes are invalid, so that the cluster stays as it is.
+/// requests of the console and for membership changes are invalid, so that the cluster stays as it is.
 const ROUTES: &[(&str, &str, &str, &str, u16)] = &[
     ("GET", "/", "", "ui", 200),
     ("GET", "/page.json", "", "ui", 200),
+    ("GET", "/page/alive", "", "ui", 200),
+    ("POST", "/page/run", "SELECT 1", "query", 400),
+    ("DELETE", "/page/run", "", "query", 400),
     ("GET", "/metrics", "", "status", 200),
     ("GET", "/livez", "", "ready", 200),
     ("GET", "/readyz", "", "ready", 200),
@@ -365,6 +368,7 @@ fn every_route_checks_every_kind_of_client() {
             }
         }
         assert_eq!(node.status(Anonymous, "HEAD", "/status", ""), 401);
+        assert_eq!(node.status(Anonymous, "GET", "/page/main.js", ""), 401);
         // The first value counts, for the check and for the query alike.
         let twice = |first, second| format!("/db/query?db={first}&db={second}&q=SELECT+1");
         assert_eq!(

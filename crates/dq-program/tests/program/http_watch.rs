@@ -357,12 +357,10 @@ fn nginx_serves_the_dashboard_below_a_path() {
     needs!("nginx");
     let (_server, http) = start(1);
     let nginx = Nginx::start(&http);
-    let page = get(&nginx.address, "/dq/").body;
-    for path in ["page.json", "status"] {
-        assert_contains!(page, &format!("get(\"{path}\")"));
+    assert_contains!(get(&nginx.address, "/dq/").body, r#"src="page/main.js""#);
+    for path in ["page/main.js", "page.json", "status"] {
         assert_eq!(get(&nginx.address, &format!("/dq/{path}")).status, 200);
     }
-    assert!(page.contains("`db/request") && !page.contains("`/db/"));
     for (site, status) in [
         ("same-origin", 200),
         ("same-site", 403),

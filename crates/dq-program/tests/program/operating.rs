@@ -113,7 +113,7 @@ fn status_and_member_commands_work(kind: Kind) {
     let spare = ["node 1 is a spare"];
     expect("member role 1 spare", &servers[0], 0, &spare);
     servers[1].kill().expect("killed");
-    let lost = ["pass all current nodes as --server", "start node 2"];
+    let lost = ["--server` with all current nodes", "start node 2"];
     expect("status", &servers[0], 2, &lost);
     expect("member remove 2 --force", &servers[0], 1, &lost);
 }

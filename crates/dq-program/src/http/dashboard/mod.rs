@@ -1,51 +1,71 @@
-//! The dashboard, and the data that it polls besides the cluster's status.
-//!
-//! It is a single self-contained file. Its content security policy lets the browser run the embedded script and contact
-//! this node, and nothing else.
+//! The dashboard: its files, the data that it polls besides the cluster's status, and its SQL console.
 
+mod console;
+mod files;
 pub(super) mod history;
+mod slow;
 
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use dq_client::internals::ActiveStatement;
-use dq_client::{Cluster, DatabaseInfo};
+use dq_client::{Cluster, DatabaseInfo, Member};
 use dq_server::Metrics;
-use hyper::header::{CONTENT_SECURITY_POLICY, HeaderValue, REFERRER_POLICY};
-use ring::digest::{SHA256, digest};
 use serde::Serialize;
 
+pub(super) use self::console::{Console, THREADS_MAX};
+pub(super) use self::files::{file, has_file};
 use self::history::{Counters, History, Point};
-use super::auth::Access;
+use super::auth::{Access, Level};
 use super::cached::Cached;
-use super::response::{HTML, HttpResponse, json, with_content};
+use super::response::{Failure, HttpResponse, json};
 use crate::cmd::statements;
 use crate::cmd::statements::StatementJson;
 use crate::status::Report;
 
-const PAGE: &str = include_str!("page.html");
+/// How long the members' answers are cached.
+const FRESH: Duration = Duration::from_millis(500);
 
-/// How long the list of databases is cached.
-const DATABASES_FRESH: Duration = Duration::from_secs(5);
-
-/// How long the list of statements is cached.
-const STATEMENTS_FRESH: Duration = Duration::from_secs(1);
-
-/// Serves the dashboard.
+/// Serves the data of the dashboard.
 pub(crate) struct Dashboard {
-    policy: HeaderValue,
     history: History,
     cluster: Arc<Cluster<'static>>,
-    /// `None` without a leader that lists them.
-    databases: Cached<Option<Arc<Vec<DatabaseInfo>>>>,
-    /// The statements of all clients, each with the id of its member.
-    statements: Cached<Arc<[(u64, ActiveStatement)]>>,
+    survey: Cached<Arc<Survey>>,
     /// The database for the dashboard's SQL console, or `None` if SQL is disabled.
     sql: Option<String>,
     /// Whether strangers on other machines can see the page.
     is_public: bool,
+}
+
+/// What the members have answered, about the databases of all clients.
+struct Survey {
+    /// `None` without a leader that lists them.
+    databases: Option<Vec<DatabaseInfo>>,
+    /// Each with the id of its member.
+    statements: Vec<(u64, ActiveStatement)>,
+    /// Why the statements of some members are missing.
+    statements_missing: Vec<String>,
+    slow: slow::Log,
+}
+
+impl Survey {
+    /// Asks all members at once, since a silent one takes seconds. `known` are those in this node's log.
+    fn of(cluster: &Cluster<'_>, known: Vec<Member>) -> Survey {
+        let listed = cluster.members().ok().filter(|all| !all.is_empty());
+        let has_leader = listed.is_some();
+        let members = listed.unwrap_or(known);
+        std::thread::scope(|scope| {
+            let slow = scope.spawn(|| slow::Log::of(cluster, &members));
+            let databases = has_leader.then(|| cluster.databases().ok()).flatten();
+            let (statements, statements_missing) = statements::gather(cluster, &members);
+            Survey {
+                databases,
+                statements,
+                statements_missing,
+                slow: slow.join().unwrap_or_default(),
+            }
+        })
+    }
 }
 
 impl Dashboard {
@@ -55,11 +75,9 @@ impl Dashboard {
         is_public: bool,
     ) -> Dashboard {
         Dashboard {
-            policy: policy(),
             history: History::default(),
             cluster,
-            databases: Cached::new(DATABASES_FRESH),
-            statements: Cached::new(STATEMENTS_FRESH),
+            survey: Cached::new(FRESH),
             sql,
             is_public,
         }
@@ -70,62 +88,59 @@ impl Dashboard {
         self.history.record(Instant::now(), nodes);
     }
 
-    pub(crate) fn html(&self) -> HttpResponse {
-        let mut response = with_content(HTML, PAGE);
-        let headers = response.headers_mut();
-        headers.insert(CONTENT_SECURITY_POLICY, self.policy.clone());
-        headers.insert(REFERRER_POLICY, HeaderValue::from_static("no-referrer"));
-        response
-    }
-
-    /// Serves `/page.json`, with only the databases that the client may see. The caches have those of all clients.
+    /// Serves `/page.json`, with only the databases that the client may see.
     pub(super) async fn facts(
         &self,
         metrics: &Metrics,
         access: &Access,
         hides_sql: bool,
-    ) -> HttpResponse {
+    ) -> Result<HttpResponse, Failure> {
         let sql = self.sql.as_deref().filter(|_| !hides_sql);
-        let sees = |database: &str| (!self.is_public || sql.is_some()) && access.sees(database);
-        let cluster = self.cluster.clone();
-        let list = move || cluster.databases().ok().map(Arc::new);
-        let databases = self.databases.get(list).await.flatten();
-        let cluster = self.cluster.clone();
-        let list = move || {
-            let members = cluster.members().unwrap_or_default();
-            statements::gather(&cluster, &members).0.into()
-        };
+        let is_secret = self.is_public && sql.is_none();
+        let sees = |database: &str| !is_secret && access.sees(database);
+        let known = metrics.levels.members.iter().map(|it| Member {
+            id: it.id,
+            address: it.address.clone(),
+            role: it.role,
+        });
+        let (cluster, known) = (self.cluster.clone(), known.collect());
+        let survey = self
+            .survey
+            .get(move || Arc::new(Survey::of(&cluster, known)));
+        let survey = survey.await.ok_or_else(|| Failure::internal(()))?;
         // Statements contain data as literals, so they are shown only where SQL is allowed.
-        let statements = match sql {
-            Some(_) => self.statements.get(list).await,
-            None => None,
-        };
-        let statements = statements.map(|all| {
-            let visible = all.iter().filter(|(_, one)| sees(&one.database));
+        let statements = sql.map(|_| {
+            let all = survey.statements.iter();
+            let visible = all.filter(|(_, one)| sees(&one.database));
             statements::to_json(&visible.cloned().collect::<Vec<_>>())
         });
-        let databases: Option<Vec<_>> = databases.as_deref().map(|all| {
+        let databases: Option<Vec<_>> = survey.databases.as_ref().map(|all| {
             let visible = all.iter().filter(|one| sees(&one.name));
             visible.map(|one| (one.name.as_str(), one.bytes)).collect()
         });
-        // The console starts with a database that the client may use.
-        let sql = sql.and_then(|default| {
+        let sql = sql.map(|default| {
             let first = databases.iter().flatten().next().map(|(name, _)| *name);
-            sees(default).then_some(default).or(first)
+            let usable = sees(default).then_some(default).or(first);
+            usable.unwrap_or_default()
         });
-        let mut slow = slow_statements(metrics);
-        slow.retain(|one| sees(one.database));
-        json(crate::json::to_string(&Facts {
+        let visibility = match access.level() {
+            _ if is_secret => Visibility::None,
+            Level::Admin => Visibility::All,
+            Level::Read | Level::Write => Visibility::Permitted,
+        };
+        Ok(json(crate::json::to_string(&Facts {
             id: metrics.id.to_string(),
             address: &metrics.address,
             version: env!("CARGO_PKG_VERSION"),
             history: self.history.points(Instant::now()),
+            visibility,
             databases,
-            slow_ms: metrics.levels.slow_statement_ms.unwrap_or(0),
-            slow,
+            slow: survey.slow.patterns(sees),
+            slow_missing: &survey.slow.missing,
             sql,
-            statements: statements.as_deref(),
-        }))
+            statements,
+            statements_missing: &survey.statements_missing,
+        })))
     }
 }
 
@@ -152,7 +167,16 @@ impl Headline {
     }
 }
 
-/// The body of `/page.json`.
+/// Which databases a client sees.
+#[derive(Serialize)]
+#[serde(rename_all = "lowercase")]
+enum Visibility {
+    All,
+    Permitted,
+    None,
+}
+
+/// The body of `/page.json`. `page/node.js` has the same type.
 #[derive(Serialize)]
 struct Facts<'m> {
     /// A string, since JavaScript's numbers cannot hold every id.
@@ -160,69 +184,12 @@ struct Facts<'m> {
     address: &'m str,
     version: &'static str,
     history: Vec<Point>,
+    visibility: Visibility,
     databases: Option<Vec<(&'m str, u64)>>,
-    slow_ms: u64,
-    slow: Vec<SlowStatement<'m>>,
+    slow: Vec<slow::Pattern<'m>>,
+    slow_missing: &'m [String],
+    /// The database that the console starts with. It is empty if the client may use none that exists.
     sql: Option<&'m str>,
-    statements: Option<&'m [StatementJson]>,
-}
-
-#[derive(Serialize)]
-struct SlowStatement<'m> {
-    time_ms: u128,
-    ms: f64,
-    database: &'m str,
-    sql: &'m str,
-    /// The SQL without its literals.
-    pattern: String,
-}
-
-/// Returns the slow statements, the newest first.
-fn slow_statements(metrics: &Metrics) -> Vec<SlowStatement<'_>> {
-    let now = SystemTime::now();
-    let statements = metrics.levels.slow_statements.iter().rev().map(|one| {
-        let ended = now - Duration::from_micros(one.ago_us);
-        SlowStatement {
-            time_ms: (ended.duration_since(UNIX_EPOCH).unwrap_or_default()).as_millis(),
-            ms: one.duration_us as f64 / 1000.0,
-            database: &one.database,
-            sql: &one.sql,
-            pattern: dq_wire::sql::pattern(&one.sql),
-        }
-    });
-    statements.collect()
-}
-
-/// Returns the content security policy, which allows the page's script and style by their hashes.
-fn policy() -> HeaderValue {
-    let hash = |begin, end| {
-        let part = PAGE
-            .split_once(begin)
-            .and_then(|(_, rest)| rest.split_once(end));
-        let (part, _) = part.expect("the page has it");
-        STANDARD.encode(digest(&SHA256, part.as_bytes()))
-    };
-    let policy = format!(
-        "default-src 'none'; connect-src 'self'; img-src data:; script-src 'sha256-{}'; style-src 'sha256-{}'; \
-         base-uri 'none'; form-action 'none'; frame-ancestors 'none'",
-        hash("<script>", "</script>"),
-        hash("<style>", "</style>")
-    );
-    HeaderValue::from_str(&policy).expect("it is ASCII")
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn dashboard_is_self_contained() {
-        assert_eq!(PAGE.matches("<script").count(), 1);
-        assert_eq!(PAGE.matches("<style").count(), 1);
-        for part in ["src=", "@import", "url(", " style=", " onclick="] {
-            assert!(!PAGE.contains(part), "{part}");
-        }
-        let policy = policy().to_str().expect("text").to_owned();
-        assert!(policy.contains("script-src 'sha256-"));
-    }
+    statements: Option<Vec<StatementJson>>,
+    statements_missing: &'m [String],
 }

@@ -197,11 +197,7 @@ impl Sql {
         access: &Access,
         client: &Client,
     ) -> Result<HttpResponse, Failure> {
-        let body = client
-            .until_stopped(timeout(BODY_TIME, self.receive(body, client)))
-            .await?;
-        let Buffer(body, _permit) = body.map_err(Failure::late)??;
-        client.request_received();
+        let Buffer(body, _permit) = self.read_body(body, client).await?;
         let (needed, body) =
             compute(body.len(), move || (working_memory(&body, is_text), body)).await?;
         let (mut _working, began) = (None, Instant::now());
@@ -226,6 +222,21 @@ impl Sql {
         let statements = statements.map_err(Failure::bad)?;
         self.respond(endpoint, parameters, &statements, waited, access, client)
             .await
+    }
+
+    /// Reads the body of a request with SQL.
+    pub(super) async fn read_body(
+        &self,
+        body: Incoming,
+        client: &Client,
+    ) -> Result<Buffer, Failure> {
+        let received = timeout(BODY_TIME, self.receive(body, client));
+        let body = client
+            .until_stopped(received)
+            .await?
+            .map_err(Failure::late)??;
+        client.request_received();
+        Ok(body)
     }
 
     /// Reads a body. Memory is reserved as data arrives, whatever `Content-Length` claims.
@@ -270,7 +281,7 @@ impl Sql {
                 "raft_index is not supported: leave it out; every level but `none` sees all acknowledged writes",
             ));
         }
-        // Shells and the dashboard send all SQL to `/db/request`, so it serves a reader for as long as nothing writes.
+        // rqlite's shell sends all SQL to `/db/request`, so it serves a reader for as long as nothing writes.
         let is_reader = endpoint == Endpoint::Request && access.level() == Level::Read;
         let endpoint = if is_reader { Endpoint::Query } else { endpoint };
         let form = ResultFormat::of(parameters);
@@ -414,7 +425,7 @@ impl Sql {
 }
 
 /// The body of a request or a response, with the permit for its memory.
-struct Buffer(Vec<u8>, Option<Permit>);
+pub(super) struct Buffer(Vec<u8>, Option<Permit>);
 
 impl AsRef<[u8]> for Buffer {
     fn as_ref(&self) -> &[u8] {

@@ -17,8 +17,6 @@ use dq_client::{Error, ErrorKind, ValueRef};
 use dq_os::lock;
 use dq_server::{Interrupter, Reader, Watch};
 use dq_wire::batch::too_large;
-use http_body_util::Either;
-use hyper::header::{HeaderName, HeaderValue};
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
@@ -28,7 +26,7 @@ use crate::http::auth::Access;
 use crate::http::client::Client;
 use crate::http::parameters::Parameters;
 use crate::http::quota::{FairSemaphore, Quota};
-use crate::http::response::{Failure, HttpResponse, RESPONSE_MAX, with_content};
+use crate::http::response::{Failure, HttpResponse, RESPONSE_MAX, unbuffered};
 use crate::http::stream::{Stream, StreamWriter};
 
 /// Maximum streams being opened at once. After a restart, all browsers reconnect together.
@@ -45,9 +43,6 @@ pub(super) const THREADS_MAX: usize = 4;
 
 /// Keep-alive interval, for proxies that close idle connections.
 const HEARTBEAT: Duration = Duration::from_secs(15);
-
-/// Tells nginx whether to buffer a response. By default it holds events back until its buffer is full.
-const BUFFERING: HeaderName = HeaderName::from_static("x-accel-buffering");
 
 /// One query of a stream.
 struct Query {
@@ -155,10 +150,7 @@ impl Sql {
                 () = stopping => {}
             }
         });
-        let mut response = with_content("text/event-stream", "");
-        let headers = response.headers_mut();
-        headers.insert(BUFFERING, HeaderValue::from_static("no"));
-        Ok(response.map(|_| Either::Right(content)))
+        Ok(unbuffered("text/event-stream", content))
     }
 }
 

@@ -18,7 +18,7 @@ use self::plan::Step;
 use self::sink::Sink;
 use super::ShellError;
 use super::connection::{Activity, SharedInterrupt};
-use crate::sql::format::{plain, quoted, shown, visible};
+use crate::sql::format::{plain, quoted, shown, stored, visible};
 use crate::sql::literal;
 
 /// The first this many rows determine a table's column widths.
@@ -167,7 +167,7 @@ impl<W: Write> Output<W> {
         Ok(self.out.flush()?)
     }
 
-    /// Writes all rows of a statement. Unless the server `sends_null` as such, an empty date stands for it.
+    /// Writes all rows of a statement.
     pub(crate) fn rows(&mut self, rows: &mut Rows<'_>, sends_null: bool) -> Result<(), ShellError> {
         self.begin(rows.columns().iter().map(Column::name));
         while let Some(row) = rows.next()? {
@@ -175,10 +175,7 @@ impl<W: Write> Output<W> {
             if lock(&self.interrupt).state == Activity::Interrupted {
                 bail!("interrupted");
             }
-            let values = (0..self.names.len()).map(|index| match row.get_ref(index) {
-                Ok(ValueRef::Iso8601(b"")) if !sends_null => Ok(ValueRef::Null),
-                value => value,
-            });
+            let values = (0..self.names.len()).map(|at| Ok(stored(row.get_ref(at)?, sends_null)));
             let values: Vec<ValueRef<'_>> = values.collect::<dq_client::Result<_>>()?;
             self.row(&values)?;
         }

@@ -1,0 +1,209 @@
+//! Runs a script's statements as the shell does, up to the first error.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use bytes::Bytes;
+use dq_wire::codes::CORRUPT;
+use dq_wire::rights::REFUSAL_PREFIX;
+use serde::Serialize;
+use tokio::sync::mpsc::Sender;
+
+use super::table::Table;
+use crate::http::auth::{Access, Level, Permission};
+use crate::load::has_schema;
+use crate::shell::{Link, ShellError};
+use crate::sql::classify::{Effect, StatementKind, controls_transaction, is_setting};
+use crate::sql::splitter::{Statement, begins_with};
+use crate::sql::{hint, statements};
+
+/// How many characters of a statement head its result.
+const HEADING_MAX: usize = 200;
+
+/// Maximum statements in a script, since each takes more memory than its text.
+const STATEMENTS_MAX: usize = 100_000;
+
+/// A line of the response. `page/results.js` has the same type.
+#[derive(Serialize)]
+#[serde(tag = "event", rename_all = "snake_case")]
+enum Event {
+    /// Before any statement runs. `last_write` is the number of the last one that may change the database, or 0.
+    Plan { count: usize, last_write: usize },
+    /// The database has no tables. `is_refused` if the script is not run for that reason.
+    Empty { is_refused: bool },
+    /// A statement starts. They are numbered from 1.
+    Start {
+        number: usize,
+        line: usize,
+        sql: String,
+    },
+    /// It has succeeded.
+    Done {
+        table: Option<Table>,
+        changes: Option<i64>,
+        ms: f64,
+    },
+    /// The statements from this number on are undone.
+    RolledBack { from: usize },
+    /// The last line. An error belongs to the statement that has started, or else to the script.
+    End {
+        error: Option<String>,
+        alters_schema: bool,
+    },
+}
+
+/// A script's connection, its user, and the way to the page.
+pub(super) struct Script {
+    link: Link,
+    access: Arc<Access>,
+    events: Sender<Bytes>,
+    /// The number of the statement that began the open transaction.
+    began: usize,
+    alters_schema: bool,
+}
+
+impl Script {
+    pub(super) fn new(link: Link, access: Arc<Access>, events: Sender<Bytes>) -> Script {
+        Script {
+            link,
+            access,
+            events,
+            began: 0,
+            alters_schema: false,
+        }
+    }
+
+    /// Runs a script, and reports its results.
+    pub(super) fn run(mut self, text: &[u8], may_create: bool) {
+        let ran = split(text).and_then(|all| self.run_all(&all, may_create));
+        if self.link.is_in_transaction() {
+            self.send(&Event::RolledBack { from: self.began });
+        }
+        let error = match ran {
+            Ok(()) => self.link.finish().err().map(|error| error.to_string()),
+            Err(error) => Some(self.link.roll_back_after(error.to_string())),
+        };
+        let alters_schema = self.alters_schema;
+        self.send(&Event::End {
+            error,
+            alters_schema,
+        });
+    }
+
+    fn run_all(&mut self, all: &[Statement], may_create: bool) -> Result<(), ShellError> {
+        let writes = all.iter().any(|it| may_write(&it.sql));
+        // COMMIT and RELEASE make earlier writes take effect.
+        let takes_effect =
+            |it: &Statement| writes && (may_write(&it.sql) || controls_transaction(&it.sql));
+        let last_write = all.iter().rposition(takes_effect);
+        self.send(&Event::Plan {
+            count: all.len(),
+            last_write: last_write.map_or(0, |at| at + 1),
+        });
+        // Any name opens a database, and its first write creates it.
+        if !may_create && !has_schema(self.link.session()?).or_else(unless_lost)? {
+            let is_refused = writes && self.access.level() != Level::Read;
+            self.send(&Event::Empty { is_refused });
+            if is_refused {
+                return Ok(());
+            }
+        }
+        for (Statement { sql, line }, number) in all.iter().zip(1..) {
+            if self.link.is_interrupted() || self.events.is_closed() {
+                bail!("cancelled");
+            }
+            self.send(&Event::Start {
+                number,
+                line: *line,
+                sql: heading(sql),
+            });
+            if !self.link.is_in_transaction() {
+                self.began = number;
+            }
+            self.run_one(sql)
+                .map_err(|error| self.explain(sql, error))?;
+        }
+        Ok(())
+    }
+
+    fn run_one(&mut self, sql: &str) -> Result<(), ShellError> {
+        let (began, mut table) = (Instant::now(), None);
+        let is_query = StatementKind::of(sql) == StatementKind::Query;
+        self.alters_schema |= begins_with(sql, &["ALTER", "CREATE", "DROP", "PRAGMA"]);
+        self.link.run_typed(sql, |rows, sends_null| {
+            table = Table::read(rows, sends_null)?;
+            // A write can still fail after its first rows.
+            while !is_query && rows.next()?.is_some() {}
+            Ok(())
+        })?;
+        let ms = began.elapsed().as_secs_f64() * 1000.0;
+        // Any other statement leaves the count of an earlier one.
+        let counts =
+            !is_query && begins_with(sql, &["DELETE", "INSERT", "REPLACE", "UPDATE", "WITH"]);
+        let changes = counts.then(|| self.link.changes()[0]).flatten();
+        self.send(&Event::Done { table, changes, ms });
+        if Effect::of(sql) == Effect::RollsBack {
+            self.send(&Event::RolledBack { from: self.began });
+        }
+        Ok(())
+    }
+
+    /// Adds the likely cause to a statement's error.
+    fn explain(&self, sql: &str, error: ShellError) -> ShellError {
+        let mut text = error.to_string();
+        if text.starts_with(REFUSAL_PREFIX) {
+            self.access.log_refused_statement(&text);
+            // The node names a certificate's right, but a user has permissions.
+            if self.access.level() == Level::Read {
+                text = self
+                    .access
+                    .refusal(Permission::Execute)
+                    .message()
+                    .to_owned();
+            }
+        } else if sql.starts_with('.') {
+            text += "; commands such as .tables need the shell, dq-server sql";
+        } else if let Some(hint) = hint::of(sql) {
+            text += &format!("; {hint}");
+        }
+        text.into()
+    }
+
+    fn send(&self, event: &Event) {
+        let line = crate::json::to_string(event) + "\n";
+        // The client may have left.
+        let _ = self.events.blocking_send(line.into());
+    }
+}
+
+fn split(text: &[u8]) -> Result<Vec<Statement>, ShellError> {
+    let mut all = Vec::new();
+    let split = statements(text, |statement| {
+        if all.len() == STATEMENTS_MAX {
+            bail!("the console runs at most {STATEMENTS_MAX} statements: use dq-server sql");
+        }
+        all.push(statement);
+        Ok(())
+    });
+    split.map_err(|error| error.to_string())?;
+    Ok(all)
+}
+
+/// Takes a schema that SQLite cannot read for one that exists, so that a script can still delete a corrupt database.
+fn unless_lost(error: dq_client::Error) -> dq_client::Result<bool> {
+    match error.sqlite_code() {
+        Some(code) if code & 0xff == CORRUPT => Ok(true),
+        _ => Err(error),
+    }
+}
+
+fn may_write(sql: &str) -> bool {
+    StatementKind::of(sql) != StatementKind::Query && !controls_transaction(sql) && !is_setting(sql)
+}
+
+fn heading(sql: &str) -> String {
+    match sql.char_indices().nth(HEADING_MAX) {
+        Some((end, _)) => format!("{}…", &sql[..end]),
+        None => sql.to_owned(),
+    }
+}
