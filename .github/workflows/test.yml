@@ -19,7 +19,7 @@ jobs:
           - unit
           - lint system compat
           - faults stress simulator
-          - clients capi packaging
+          - clients dashboard capi packaging
           - embedding
           - mutants msrv macos release
           - upgrade
