@@ -22,6 +22,9 @@ test("each statement has its own result", async ({ cluster, page }) => {
 
   await run(page, "INSERT INTO u VALUES (1) RETURNING a; BEGIN; DELETE FROM t; ROLLBACK");
   await expect(summaries(page)).toHaveText([/^1 row changed.* ms$/, /^Done/, /^200,000 rows changed.*rolled back$/, /^Done/]);
+  await run(page, "BEGIN; DELETE FROM u; SAVEPOINT a; DELETE FROM t; SAVEPOINT b; DROP TABLE u; ROLLBACK TO b; ROLLBACK TO A; COMMIT");
+  const undone = (await summaries(page).allTextContents()).map((text) => text.split("rolled back").length - 1);
+  expect(undone).toEqual([0, 0, 0, 1, 0, 1, 0, 0, 0]);
   await run(page, "BEGIN; DELETE FROM t");
   await expect(page.locator("#outcome")).toContainText("was not committed, and is rolled back");
   expect(await count(cluster)).toBe("200000");
@@ -136,7 +139,8 @@ test("a running statement can be cancelled", async ({ cluster, page }) => {
   const node = await open(cluster, page);
   for (const [sql, outcome] of [
     [`${ENDLESS}; INSERT INTO t VALUES (1)`, /Statement 1, at line 1: interrupted(?!.*carried out).*Not run/],
-    [`BEGIN; INSERT INTO t VALUES (1); INSERT INTO t ${ENDLESS}; COMMIT`, /Statement 3, at line 1: interrupted; the whole transaction is rolled back/],
+    [`INSERT INTO t ${ENDLESS}`, /Statement 1, at line 1: interrupted(?!.*carried out)/],
+    [`BEGIN; INSERT INTO t VALUES (1); INSERT INTO t ${ENDLESS}; COMMIT`, /Statement 3, at line 1: interrupted.*; the whole transaction is rolled back/],
   ]) {
     await submit(page, sql);
     await expect(page.locator("#statements")).toContainText("count(*) FROM n");
@@ -146,6 +150,36 @@ test("a running statement can be cancelled", async ({ cluster, page }) => {
     await expect(page.locator("#statements")).toContainText("No client");
   }
   expect(await count(cluster)).toBe("0");
+});
+
+test("a cancelled write that waits for the lock is not carried out", async ({ cluster, page }) => {
+  const node = await open(cluster, page);
+  const holder = await page.context().newPage();
+  await holder.goto(node.url);
+  await submit(holder, `BEGIN IMMEDIATE; ${ENDLESS}`);
+  await expect(summaries(holder)).toHaveText([/^Done/, "Running…"]);
+  await submit(page, "INSERT INTO t VALUES (1)");
+  await expect(summaries(page)).toHaveText("Running…");
+  await button(page, "Cancel").click();
+  await expect(page.locator("#outcome")).toContainText(/Statement 1(?!.*carried out)/);
+  await button(holder, "Cancel").click();
+  await expect(holder.locator("#outcome")).toContainText("rolled back");
+  expect(await count(cluster)).toBe("0");
+});
+
+test("a stopping node says so", async ({ cluster, page }) => {
+  const node = await open(cluster, page);
+  await submit(page, `INSERT INTO t ${ENDLESS}`);
+  await expect(summaries(page)).toHaveText("Running…");
+  node.signal("SIGTERM");
+  await expect(page.locator("#outcome")).toContainText(/the node is stopping: (?!.*carried out)/);
+});
+
+test("a proxy's refusal means that nothing was run", async ({ cluster, page }) => {
+  await open(cluster, page);
+  await page.route("**/page/run?*", (route) => route.fulfill({ status: 413, body: "<h1>Too large</h1>" }));
+  await run(page, "INSERT INTO t VALUES (1)");
+  await expect(page.locator("#outcome")).toContainText("Nothing was run: a proxy answers with status 413");
 });
 
 test("a reload keeps the SQL and the database, and ends the running script", async ({ cluster, page }) => {

@@ -10,7 +10,10 @@ test("the README's picture", async ({ cluster, page }) => {
   const [node] = await cluster.start(3);
   await cluster.sql("app", "CREATE TABLE note (id INTEGER PRIMARY KEY, text TEXT, stars REAL)");
   await cluster.sql("sales", `CREATE TABLE sale AS ${numbers(100_000)} SELECT i AS id, i % 97 AS amount FROM n`);
-  const post = async (route, sql) => (await fetch(`${node.url}db/${route}`, { method: "POST", body: JSON.stringify([sql]) })).text();
+  const post = async (route, body) => {
+    const response = await fetch(`${node.url}db/${route}`, { method: "POST", body });
+    expect(await response.text()).not.toContain("error");
+  };
   for (const began = Date.now(); Date.now() < began + 285_000; ) {
     await post("execute", "INSERT INTO note (text, stars) VALUES ('note ' || hex(randomblob(3)), abs(random() % 50) / 10.0)");
     for (let read = 0; read < 3; read++) await post("query", "SELECT max(id) FROM note");

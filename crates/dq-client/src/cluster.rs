@@ -256,7 +256,7 @@ impl<'c> Cluster<'c> {
         Ok(status)
     }
 
-    fn status_on(conn: &mut Conn) -> Result<Option<NodeStatus>> {
+    pub(crate) fn status_on(conn: &mut Conn) -> Result<Option<NodeStatus>> {
         let mut status = NodeStatus::default();
         let result = rows(conn, &Request::Status, |names, row| {
             for (name, value) in names.iter().zip(row) {
@@ -272,6 +272,7 @@ impl<'c> Cluster<'c> {
                         status.silent = ids.split(' ').flat_map(str::parse).collect();
                     }
                     (b"votes", ValueRef::Integer(n)) => status.has_no_vote = *n == 0,
+                    (b"connection", ValueRef::Integer(n)) => status.connection = Some(*n as u64),
                     (b"report", ValueRef::Blob(bytes)) => {
                         // The rest of the status is still useful if the report cannot be decoded.
                         status.report = NodeReport::read(bytes).unwrap_or_default();

@@ -55,6 +55,8 @@ pub struct NodeStatus {
     pub silent: Vec<u64>,
     /// The node has lost its log, and will not vote until it has caught up from a leader.
     pub has_no_vote: bool,
+    /// The ID of the connection that has asked, as in [`ActiveStatement::id`].
+    pub connection: Option<u64>,
     /// The node's detailed report. Empty if it cannot be decoded.
     pub report: NodeReport,
 }

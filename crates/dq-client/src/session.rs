@@ -26,6 +26,7 @@ use std::sync::Arc;
 use dq_wire::codes::ERROR;
 use dq_wire::{Params as WireParams, Request, Response, ValueRef, encode_params, params_schema};
 
+use crate::cluster::Cluster;
 use crate::conn::{Conn, Interrupt};
 use crate::error::{Error, ErrorKind, Outcome, Result};
 use crate::params::Params;
@@ -284,6 +285,16 @@ impl Session {
             interrupt: self.conn.interrupt(),
             generation: self.conn.interrupt().generation(),
         }
+    }
+
+    /// Asks a dq node for the ID with which [`Cluster::end_statement_at`] cancels this session's statements. Earlier
+    /// releases have none.
+    ///
+    /// # Errors
+    /// The session has ended.
+    #[doc(hidden)]
+    pub fn connection_id(&mut self) -> Result<Option<u64>> {
+        Ok(Cluster::status_on(&mut self.conn)?.and_then(|status| status.connection))
     }
 
     pub(crate) fn conn(&mut self) -> &mut Conn {

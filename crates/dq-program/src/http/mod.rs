@@ -323,6 +323,8 @@ impl Sockets<'_> {
             Some(tls) => Config::new().tls(tls.clone()),
             None => Config::new(),
         };
+        let readers = node.readers();
+        let cluster = Arc::new(Cluster::new(quick(client.clone()), readers.members()));
         let (mut sql, mut databases, mut names, mut is_public) = (None, None, None, false);
         let (mut console, mut sql_needs_certificate) = (None, false);
         if let Some((listener, local)) = self.http {
@@ -342,7 +344,12 @@ impl Sockets<'_> {
                     .attempt_timeout(search);
                 databases = Some(Databases::new(config.clone(), node, statement_timeout));
                 let foreign_keys = options.http_foreign_keys == Switch::On;
-                console = Some(Console::new(config.clone(), node, foreign_keys));
+                console = Some(Console::new(
+                    config.clone(),
+                    cluster.clone(),
+                    node,
+                    foreign_keys,
+                ));
                 let streams = self.capacity.streams as usize;
                 sql = Some(Sql::new(config, node, streams, foreign_keys));
             }
@@ -362,8 +369,7 @@ impl Sockets<'_> {
             return Ok(None);
         }
         let own = node.address().to_owned();
-        let (client, readers) = (quick(client), node.readers());
-        let cluster = Arc::new(Cluster::new(client.clone(), readers.members()));
+        let client = quick(client);
         let database = sql.is_some().then(|| options.http_database.clone());
         let site = Router {
             guard: CsrfGuard { names },

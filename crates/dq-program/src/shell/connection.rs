@@ -31,6 +31,8 @@ use crate::sql::splitter::{Statement, begins_with};
 pub(crate) struct Interrupt {
     /// The handle of the last session.
     pub(crate) handle: Option<InterruptHandle>,
+    /// The address of its node and its id there, if [`Link::reports_id`] is set and the node tells.
+    pub(crate) id: Option<(String, u64)>,
     pub(crate) state: Activity,
 }
 
@@ -70,6 +72,8 @@ pub(crate) struct Link {
     pub(crate) error_code: Option<i32>,
     /// Whether the shell is interactive, and so reports waiting for a leader.
     pub(super) announces_waits: bool,
+    /// Whether each session asks for its id, with which an administrator can cancel a write too.
+    pub(crate) reports_id: bool,
     pub(crate) interrupt: SharedInterrupt,
 }
 
@@ -96,6 +100,7 @@ impl Link {
             sends_null: false,
             has_settings: false,
             announces_waits: false,
+            reports_id: false,
             transaction: Transaction::None,
             error_code: None,
             interrupt,
@@ -381,6 +386,7 @@ impl Link {
                 "the connection was lost, and its {lost} cannot be restored: run .open before any further statement"
             );
         }
+        lock(&self.interrupt).id = None;
         let announced = self.announces_waits.then(announce_wait);
         let found = self.pool.get_unless(&|| self.is_interrupted());
         let mut connection = found.map_err(|error| match error.kind() {
@@ -402,7 +408,12 @@ impl Link {
             }
             return self.connect(attempts);
         }
-        lock(&self.interrupt).handle = Some(connection.interrupt_handle());
+        // If this fails, so does the statement that follows.
+        let id = (self.reports_id && self.queries_all).then(|| connection.connection_id().ok());
+        let mut shared = lock(&self.interrupt);
+        shared.id = (id.flatten().flatten()).map(|id| (connection.address().to_owned(), id));
+        shared.handle = Some(connection.interrupt_handle());
+        drop(shared);
         Ok(connection)
     }
 

@@ -244,7 +244,7 @@ impl Replica {
     }
 
     /// Handles STATUS: reports the version, last log index, database size, URL, disk trouble, silent members, whether
-    /// the node can vote, and the node's report.
+    /// the node can vote, the id of the client's connection, and the node's report.
     pub(crate) fn send_status(&mut self, conn: &mut Conn) {
         let names = [
             &b"version"[..],
@@ -255,6 +255,7 @@ impl Replica {
             b"process",
             b"silent",
             b"votes",
+            b"connection",
             b"report",
         ];
         let report = self.report(conn).write();
@@ -278,6 +279,7 @@ impl Replica {
             ValueRef::Integer(self.settings.process as i64),
             text_or_null(silent.as_deref()),
             ValueRef::Integer(i64::from(!self.raft.driver.has_lost_log())),
+            ValueRef::Integer(conn.id as i64),
             ValueRef::Blob(&report),
         ]);
         self.send(conn, vec![rows.finish(RowsEnd::Done).into()], false);

@@ -11,11 +11,12 @@ mod script;
 mod table;
 
 use std::collections::VecDeque;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use dq_client::Config;
+use dq_client::{Cluster, Config};
 use dq_os::lock;
 use dq_server::Node;
 use dq_server::internals::Readers;
@@ -49,15 +50,17 @@ const ID_LENGTH: usize = 32;
 /// The longest pause in a response.
 const HEARTBEAT: Duration = Duration::from_secs(1);
 
-/// How long an interrupted statement gets to end before its connection is closed. A write ignores the interrupt.
-const GRACE: Duration = Duration::from_secs(1);
+/// How long a cancelled statement gets to end before its connection is closed, which leaves a write's outcome unknown.
+const GRACE: Duration = Duration::from_secs(3);
 
-/// The pause before an interrupt is repeated, since it does nothing if it comes just before its statement.
-const INTERRUPT_AGAIN: Duration = Duration::from_millis(100);
+/// The pause before a cancellation is repeated, since it does nothing if it comes just before its statement.
+const CANCEL_AGAIN: Duration = Duration::from_millis(100);
 
 /// Serves the console.
 pub(in crate::http) struct Console {
     config: Config,
+    /// Has the node's own rights, which cancelling needs.
+    cluster: Arc<Cluster<'static>>,
     readers: Readers,
     running: Quota,
     /// The ids of the latest scripts, each with the means to cancel it while it runs.
@@ -66,13 +69,19 @@ pub(in crate::http) struct Console {
 
 impl Console {
     /// `config` is that of a client of the cluster.
-    pub(in crate::http) fn new(config: Config, node: &Node, foreign_keys: bool) -> Console {
+    pub(in crate::http) fn new(
+        config: Config,
+        cluster: Arc<Cluster<'static>>,
+        node: &Node,
+        foreign_keys: bool,
+    ) -> Console {
         let mut config = config.request_timeout(None).pool_size(1);
         if !foreign_keys {
             config = config.setup("PRAGMA foreign_keys = OFF");
         }
         Console {
             config,
+            cluster,
             readers: node.readers().clone(),
             running: Quota::new(RUNS_MAX),
             runs: Mutex::default(),
@@ -93,7 +102,10 @@ impl Console {
         let config = access.level().restrict(&self.config, access.database());
         let pool = config.connect_lazy(self.readers.members(), access.database());
         let (interrupt, (events, lines)) = (SharedInterrupt::default(), mpsc::channel(1));
-        let script = Script::new(Link::new(pool, interrupt.clone()), access.clone(), events);
+        let mut link = Link::new(pool, interrupt.clone());
+        link.reports_id = true;
+        let (cluster, is_stopping) = (self.cluster.clone(), Arc::<AtomicBool>::default());
+        let script = Script::new(link, access.clone(), events, is_stopping.clone());
         let (may_create, held) = (parameters.has("create"), (permit, client.keep()));
         let running = spawn_blocking(move || {
             let _held = held;
@@ -105,10 +117,13 @@ impl Console {
                 tokio::select! {
                     () = cancelled.notified() => {}
                     () = out.closed() => {}
-                    () = stopping => {}
+                    () = stopping => is_stopping.store(true, Ordering::Relaxed),
                 }
             };
-            tokio::join!(forward(lines, &out), supervise(running, stop, &interrupt));
+            tokio::join!(
+                forward(lines, &out),
+                supervise(running, stop, &interrupt, &cluster)
+            );
         });
         Ok(unbuffered("application/jsonl", content))
     }
@@ -160,6 +175,7 @@ async fn supervise(
     mut running: JoinHandle<()>,
     stop: impl Future<Output = ()>,
     interrupt: &SharedInterrupt,
+    cluster: &Arc<Cluster<'static>>,
 ) {
     tokio::select! {
         _ = &mut running => return,
@@ -167,16 +183,24 @@ async fn supervise(
     }
     let patience = Instant::now() + GRACE;
     loop {
-        let handle = lock(interrupt).handle.clone();
-        // Both wait for a request that is being sent, and fail only if the connection has ended.
-        let _ = spawn_blocking(move || match handle {
-            Some(handle) if Instant::now() < patience => drop(handle.interrupt()),
-            Some(handle) => handle.give_up(),
-            None => {}
-        })
-        .await;
-        if timeout(INTERRUPT_AGAIN, &mut running).await.is_ok() {
+        let (interrupt, cluster) = (interrupt.clone(), cluster.clone());
+        let _ = spawn_blocking(move || end_statement(&interrupt, &cluster, patience)).await;
+        if timeout(CANCEL_AGAIN, &mut running).await.is_ok() {
             return;
         }
+    }
+}
+
+/// Tries once to end the running statement. It may have ended already, or be committing, so errors mean nothing.
+fn end_statement(interrupt: &SharedInterrupt, cluster: &Cluster<'_>, patience: Instant) {
+    let shared = lock(interrupt);
+    let (handle, id) = (shared.handle.clone(), shared.id.clone());
+    drop(shared);
+    match (handle, id) {
+        (None, _) => {}
+        (Some(handle), _) if Instant::now() >= patience => handle.give_up(),
+        // A write ignores its own client's interrupt, and runs on for a while after its connection has closed.
+        (_, Some((address, id))) => drop(cluster.end_statement_at(&address, id)),
+        (Some(handle), None) => drop(handle.interrupt()),
     }
 }

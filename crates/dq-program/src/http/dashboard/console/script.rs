@@ -1,16 +1,18 @@
 //! Runs a script's statements as the shell does, up to the first error.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 use bytes::Bytes;
 use dq_wire::codes::CORRUPT;
-use dq_wire::rights::REFUSAL_PREFIX;
+use dq_wire::rights::{REFUSAL_PREFIX, Right};
 use serde::Serialize;
 use tokio::sync::mpsc::Sender;
 
 use super::table::Table;
 use crate::http::auth::{Access, Level, Permission};
+use crate::http::client::STOPPING;
 use crate::load::has_schema;
 use crate::shell::{Link, ShellError};
 use crate::sql::classify::{Effect, StatementKind, controls_transaction, is_setting};
@@ -19,6 +21,10 @@ use crate::sql::{hint, statements};
 
 /// How many characters of a statement head its result.
 const HEADING_MAX: usize = 200;
+
+/// How many values are shown, so that a browser lays them out at once. They are divided among the results, and at least this many.
+const CELLS_MAX: usize = 20_000;
+const RESULTS_MIN: usize = 4;
 
 /// Maximum statements in a script, since each takes more memory than its text.
 const STATEMENTS_MAX: usize = 100_000;
@@ -41,6 +47,7 @@ enum Event {
     Done {
         table: Option<Table>,
         changes: Option<i64>,
+        writes: bool,
         ms: f64,
     },
     /// The statements from this number on are undone.
@@ -59,16 +66,27 @@ pub(super) struct Script {
     events: Sender<Bytes>,
     /// The number of the statement that began the open transaction.
     began: usize,
+    /// The names of its savepoints, each with the number of its statement.
+    savepoints: Vec<(String, usize)>,
+    /// Set before the script is cancelled because the node stops.
+    is_stopping: Arc<AtomicBool>,
     alters_schema: bool,
 }
 
 impl Script {
-    pub(super) fn new(link: Link, access: Arc<Access>, events: Sender<Bytes>) -> Script {
+    pub(super) fn new(
+        link: Link,
+        access: Arc<Access>,
+        events: Sender<Bytes>,
+        is_stopping: Arc<AtomicBool>,
+    ) -> Script {
         Script {
             link,
             access,
             events,
             began: 0,
+            savepoints: Vec::new(),
+            is_stopping,
             alters_schema: false,
         }
     }
@@ -81,6 +99,9 @@ impl Script {
         }
         let error = match ran {
             Ok(()) => self.link.finish().err().map(|error| error.to_string()),
+            Err(error) if self.is_stopping.load(Ordering::Relaxed) => {
+                Some(self.link.roll_back_after(format!("{STOPPING}: {error}")))
+            }
             Err(error) => Some(self.link.roll_back_after(error.to_string())),
         };
         let alters_schema = self.alters_schema;
@@ -108,6 +129,8 @@ impl Script {
                 return Ok(());
             }
         }
+        let has_rows = |it: &&Statement| StatementKind::of(&it.sql) != StatementKind::NoRows;
+        let cells_max = CELLS_MAX / all.iter().filter(has_rows).count().max(RESULTS_MIN);
         for (Statement { sql, line }, number) in all.iter().zip(1..) {
             if self.link.is_interrupted() || self.events.is_closed() {
                 bail!("cancelled");
@@ -119,19 +142,20 @@ impl Script {
             });
             if !self.link.is_in_transaction() {
                 self.began = number;
+                self.savepoints.clear();
             }
-            self.run_one(sql)
+            self.run_one(sql, number, cells_max)
                 .map_err(|error| self.explain(sql, error))?;
         }
         Ok(())
     }
 
-    fn run_one(&mut self, sql: &str) -> Result<(), ShellError> {
+    fn run_one(&mut self, sql: &str, number: usize, cells_max: usize) -> Result<(), ShellError> {
         let (began, mut table) = (Instant::now(), None);
         let is_query = StatementKind::of(sql) == StatementKind::Query;
         self.alters_schema |= begins_with(sql, &["ALTER", "CREATE", "DROP", "PRAGMA"]);
         self.link.run_typed(sql, |rows, sends_null| {
-            table = Table::read(rows, sends_null)?;
+            table = Table::read(rows, sends_null, cells_max)?;
             // A write can still fail after its first rows.
             while !is_query && rows.next()?.is_some() {}
             Ok(())
@@ -141,11 +165,33 @@ impl Script {
         let counts =
             !is_query && begins_with(sql, &["DELETE", "INSERT", "REPLACE", "UPDATE", "WITH"]);
         let changes = counts.then(|| self.link.changes()[0]).flatten();
-        self.send(&Event::Done { table, changes, ms });
-        if Effect::of(sql) == Effect::RollsBack {
-            self.send(&Event::RolledBack { from: self.began });
+        let writes = may_write(sql);
+        self.send(&Event::Done {
+            table,
+            changes,
+            writes,
+            ms,
+        });
+        if let Some(from) = self.first_undone(Effect::of(sql), number) {
+            self.send(&Event::RolledBack { from });
         }
         Ok(())
+    }
+
+    /// Takes note of a statement that has succeeded, and returns the number from which it has undone the earlier ones.
+    fn first_undone(&mut self, effect: Effect, number: usize) -> Option<usize> {
+        let find = |name: &str| self.savepoints.iter().rposition(|(known, _)| known == name);
+        match effect {
+            Effect::RollsBack => return Some(self.began),
+            Effect::RollsBackTo(name) => {
+                self.savepoints.truncate(find(&name)? + 1);
+                return self.savepoints.last().map(|(_, number)| *number);
+            }
+            Effect::Savepoint(name) => self.savepoints.push((name, number)),
+            Effect::Release(name) => self.savepoints.truncate(find(&name)?),
+            Effect::None | Effect::Begins | Effect::Commits => {}
+        }
+        None
     }
 
     /// Adds the likely cause to a statement's error.
@@ -160,6 +206,8 @@ impl Script {
                     .refusal(Permission::Execute)
                     .message()
                     .to_owned();
+            } else if text.starts_with(&Right::Admin.refusal()) {
+                text += "; for a user, that is the permission \"all\" on all databases";
             }
         } else if sql.starts_with('.') {
             text += "; commands such as .tables need the shell, dq-server sql";

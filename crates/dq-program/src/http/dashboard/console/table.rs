@@ -3,11 +3,10 @@
 use dq_client::{Result, Rows, ValueRef};
 use serde::Serialize;
 
-use crate::sql::format::{plain, shown, stored};
+use crate::sql::format::{plain, shown, stored, visible};
 
-/// Limits on what is shown of a result, so that a browser lays it out at once.
+/// Limits on what is shown of a result.
 const ROWS_MAX: usize = 500;
-const CELLS_MAX: usize = 5000;
 const BYTES_MAX: usize = 256 << 10;
 
 /// How many bytes of a value are shown.
@@ -26,7 +25,11 @@ struct Cell(&'static str, String, Option<usize>);
 
 impl Table {
     /// Reads rows up to the limits. Returns `None` for a statement without columns.
-    pub(super) fn read(rows: &mut Rows<'_>, sends_null: bool) -> Result<Option<Table>> {
+    pub(super) fn read(
+        rows: &mut Rows<'_>,
+        sends_null: bool,
+        cells_max: usize,
+    ) -> Result<Option<Table>> {
         let names = rows.columns().iter().map(|it| it.name().to_owned());
         let mut table = Table {
             columns: names.collect(),
@@ -36,7 +39,7 @@ impl Table {
         let (width, mut bytes) = (table.columns.len(), 0);
         while let Some(row) = rows.next()? {
             let count = table.rows.len();
-            if count == ROWS_MAX || count * width >= CELLS_MAX || bytes >= BYTES_MAX {
+            if count == ROWS_MAX || count * width >= cells_max.max(1) || bytes >= BYTES_MAX {
                 table.has_more = true;
                 break;
             }
@@ -64,9 +67,10 @@ impl Cell {
                 Cell("blob", shown(&part), size_if_cut(bytes))
             }
             ValueRef::Text(bytes) | ValueRef::Iso8601(bytes) => {
-                // Unlike a terminal's table, a page has room for line breaks.
-                let lines = bytes[..bytes.len().min(VALUE_MAX)].split(|byte| *byte == b'\n');
-                let lines: Vec<String> = lines.map(|line| shown(&ValueRef::Text(line))).collect();
+                // Unlike a terminal's table, a page has room for line breaks and tabs.
+                let text = String::from_utf8_lossy(&bytes[..bytes.len().min(VALUE_MAX)]);
+                let line = |line: &str| Vec::from_iter(line.split('\t').map(visible)).join("\t");
+                let lines = Vec::from_iter(text.split('\n').map(line));
                 Cell("text", lines.join("\n"), size_if_cut(bytes))
             }
         }

@@ -13,13 +13,13 @@ const SILENCE_MS = 8000;
 const UPLOAD_RATE = 50;
 
 /** How long the node gets to say how a cancelled script has ended. */
-const CANCEL_MS = 5000;
+const CANCEL_MS = 8000;
 
 const form = byId("console", HTMLFormElement);
 const statement = byId("statement", HTMLTextAreaElement);
 const database = byId("database", HTMLInputElement);
 
-/** @type {{query: URLSearchParams, request: AbortController} | undefined} */
+/** @type {{query: URLSearchParams, request: AbortController, isCancelled: boolean} | undefined} */
 let running;
 
 /** @type {Facts | undefined} */
@@ -95,7 +95,8 @@ async function run(sql, name, mayCreate) {
   const id = Array.from(crypto.getRandomValues(new Uint32Array(4)), (part) => part.toString(16).padStart(8, "0")).join("");
   const query = new URLSearchParams({ db: name, id, ...(mayCreate && { create: "" }) });
   const [request, results] = [new AbortController(), new Results(name)];
-  setRunning({ query, request });
+  const script = { query, request, isCancelled: false };
+  setRunning(script);
   /** @type {(ms: number) => number} */
   const giveUpIn = (ms) => setTimeout(() => request.abort(), ms);
   let timer = giveUpIn(SILENCE_MS + sql.length / UPLOAD_RATE);
@@ -108,6 +109,7 @@ async function run(sql, name, mayCreate) {
     });
     if (!results.hasEnded) throw new Error("the response ended early");
     if (results.needsConsent) offer("Create it and run", () => run(sql, name, true));
+    else if (script.isCancelled && !results.hasFailed) conclude("The script has finished before it could be cancelled.", "error");
   } catch (error) {
     // With status 409, the browser has repeated the request after it lost the first response.
     if (error instanceof Refusal && error.status !== 409) conclude(`Nothing was run: ${error.message}`, "error");
@@ -115,6 +117,7 @@ async function run(sql, name, mayCreate) {
     if (needsLogin(error)) offer("Log in", () => logIn(`page.json?${new URLSearchParams({ db: name, login: "" })}`));
   } finally {
     clearTimeout(timer);
+    results.close();
     setRunning(undefined);
     onEnd(name, results.altersSchema);
   }
@@ -142,6 +145,7 @@ async function readLines(response, onPart) {
  */
 async function cancel() {
   if (!running) return;
+  running.isCancelled = true;
   const { query, request } = running;
   setTimeout(() => request.abort(), CANCEL_MS);
   try {

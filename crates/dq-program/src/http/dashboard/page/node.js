@@ -45,7 +45,7 @@
  * @property {number | null} certificate_expires
  */
 
-/** The node has answered with an error. Any other error leaves open whether the request has reached it. */
+/** The node, or a proxy before it, has refused a request. Any other error leaves open whether the request has reached it. */
 export class Refusal extends Error {
   /**
    * @param {string} message
@@ -78,7 +78,10 @@ function url(path) {
 export async function send(path, options) {
   const response = await fetch(url(path), { ...options, headers: { "X-Dq-Dashboard": "1" } });
   if (response.ok) return response;
-  if (!response.headers.has("X-Rqlite-Version")) throw new Error(`a proxy answers with status ${response.status}`);
+  if (!response.headers.has("X-Rqlite-Version")) {
+    const message = `a proxy answers with status ${response.status} ${response.statusText}`.trim();
+    throw response.status < 500 ? new Refusal(message, response.status) : new Error(message);
+  }
   /** @type {{error: string}} */
   const { error } = await response.json();
   throw new Refusal(error, response.status);

@@ -11,7 +11,7 @@ import { counted, rounded, size } from "./format.js";
  * @typedef {{event: "plan", count: number, last_write: number}
  *   | {event: "empty", is_refused: boolean}
  *   | {event: "start", number: number, line: number, sql: string}
- *   | {event: "done", table: Table | null, changes: number | null, ms: number}
+ *   | {event: "done", table: Table | null, changes: number | null, writes: boolean, ms: number}
  *   | {event: "rolled_back", from: number}
  *   | {event: "end", error: string | null, alters_schema: boolean}} Report
  */
@@ -31,6 +31,8 @@ export function conclude(text, style) {
 export class Results {
   /** Whether the node has reported the script's end. */
   hasEnded = false;
+  /** Whether it has reported an error. */
+  hasFailed = false;
   /** Whether it was not run, because it would have created its database. */
   needsConsent = false;
   /** Whether it may have changed the list of tables. */
@@ -42,16 +44,17 @@ export class Results {
   /** @type {{number: number, line: number, summary: HTMLElement} | undefined} The statement that is running. */
   #current;
   #succeeded = 0;
-  /** @type {Map<number, HTMLElement>} The summaries of the statements that have changed rows, by their numbers. */
+  /** @type {Map<number, HTMLElement>} The summaries of the statements that have written, by their numbers. */
   #changes = new Map();
   /** @type {HTMLElement[]} */
   #shown = [];
-  #omitted = make("p", { class: "soft", hidden: "" });
+  /** The paragraph above the results. */
+  #preface = make("p", { class: "soft" }, "Waiting for the leader…");
 
   /** @param {string} database */
   constructor(database) {
     this.#database = database;
-    byId("results").replaceChildren(this.#omitted);
+    byId("results").replaceChildren(this.#preface);
     byId("outcome").replaceChildren();
   }
 
@@ -76,7 +79,9 @@ export class Results {
         break;
       case "rolled_back":
         for (const [number, summary] of this.#changes) {
-          if (number >= report.from) summary.append(make("span", { class: "undone" }, ", and rolled back"));
+          if (number < report.from) continue;
+          summary.append(make("span", { class: "undone" }, ", and rolled back"));
+          this.#changes.delete(number);
         }
         break;
       case "end":
@@ -85,6 +90,11 @@ export class Results {
         if (report.error !== null) this.#fail(report.error);
         else if (this.#plan?.count === 0) conclude("There is no statement to run.", "soft");
     }
+  }
+
+  /** Called last, however the script has ended. */
+  close() {
+    if (this.#shown.length === 0) this.#preface.remove();
   }
 
   /**
@@ -103,6 +113,7 @@ export class Results {
 
   /** @param {{number: number, line: number, sql: string}} statement */
   #start({ number, line, sql }) {
+    if (number === 1) this.#preface.hidden = true;
     const summary = make("p", {}, "Running…");
     this.#current = { number, line, summary };
     const result = make("div", { class: "result" }, make("code", { title: sql }, sql), summary);
@@ -111,13 +122,13 @@ export class Results {
       const omitted = number - RESULTS_MAX;
       this.#shown.shift()?.remove();
       this.#changes.delete(omitted);
-      this.#omitted.hidden = false;
-      this.#omitted.textContent = `${counted(omitted, "earlier statement")} ran without an error.`;
+      this.#preface.hidden = false;
+      this.#preface.textContent = `${counted(omitted, "earlier statement")} ran without an error.`;
     }
   }
 
-  /** @param {{table: Table | null, changes: number | null, ms: number}} result */
-  #finish({ table, changes, ms }) {
+  /** @param {{table: Table | null, changes: number | null, writes: boolean, ms: number}} result */
+  #finish({ table, changes, writes, ms }) {
     if (!this.#current) return;
     const { number, summary } = this.#current;
     let text = "Done";
@@ -130,7 +141,7 @@ export class Results {
       else summary.after(make("p", {}, first));
     }
     if (table) summary.parentElement?.append(make("div", { class: "wide high", tabindex: 0 }, render(table)));
-    if (changes !== null) this.#changes.set(number, summary);
+    if (writes) this.#changes.set(number, summary);
     this.#succeeded = number;
     this.#current = undefined;
   }
@@ -138,6 +149,7 @@ export class Results {
   /** @param {string} error */
   #fail(error) {
     const failed = this.#current;
+    this.hasFailed = true;
     failed?.summary.replaceChildren(make("span", { class: "error" }, "Failed"));
     conclude(failed ? `Statement ${failed.number}, at line ${failed.line}: ${error}` : `The script has stopped: ${error}`, "error");
     const left = (this.#plan?.count ?? 0) - (failed?.number ?? this.#succeeded);
