@@ -106,6 +106,7 @@ const BENCHMARKS: &[Step] = &[
         .after("--rounds 1 --duration 0.1")
         .prints(TABLE),
     documented("scripts/bench streams").after("--rounds 1").prints(TABLE),
+    documented("scripts/bench everyday").after("--rounds 1 --rows 20").prints(TABLE),
     documented("scripts/bench memory")
         .after("--sizes 0.1 --duration 0.1")
         .prints(TABLE),

@@ -9,6 +9,7 @@ mod amplification;
 mod app;
 mod cluster;
 mod document;
+mod everyday;
 mod exec;
 mod failover;
 mod load;
@@ -62,6 +63,8 @@ enum What {
     PlainSqlite { file: PathBuf },
     /// Compares an embedded node with plain SQLite: many tables, statements and tasks, batches, and long queries.
     Overhead(overhead::Options),
+    /// Runs ordinary jobs through every interface, beside plain SQLite. Needs root, sqlite3 and curl.
+    Everyday(everyday::Options),
     /// Runs only the long queries of `overhead`: LIKE, JSON, FTS5 and a join.
     Sql(overhead::Options),
     /// Exports 1 GB from an embedded node, as a stream and through `for_each`.
@@ -142,6 +145,7 @@ fn main() -> ExitCode {
         Some(What::Stability(options)) => stability::run(options),
         Some(What::Memory(options)) => memory::run(options),
         Some(What::PlainSqlite { file }) => memory::plain::serve(file),
+        Some(What::Everyday(options)) => everyday::run(options),
         Some(What::Sql(options)) => overhead::run_long_queries(options),
         Some(What::Streams(options)) => overhead::run_streams(options),
         Some(What::Overhead(options)) => overhead::run(options),
