@@ -110,6 +110,8 @@ impl Connection {
             (Part::Database, None, _, Lock::Exclusive) if self.read_slot.is_some() => {
                 return Err(unknown_locking().into());
             }
+            // The checkpoint that follows takes no lock of its own.
+            (Part::Database, None, PENDING..=SHARED, Lock::Exclusive) => database.checkpoint(),
             (Part::Database, Some(rollback), SHARED, Lock::Shared) => {
                 rollback.lock_shared(database)?
             }
@@ -129,6 +131,7 @@ impl Connection {
     fn lock_index(&mut self, start: u64, lock: Lock) -> Result<(), Failure> {
         match (start, lock) {
             (FIRST_READER..=LAST_READER, Lock::Shared) => {
+                self.database.keep_frames();
                 self.database.lock_read()?;
                 self.read_slot = Some(start);
             }
@@ -137,7 +140,10 @@ impl Connection {
                 self.database.unlock_read();
             }
             (IN_USE, Lock::Shared) => self.uses_index = true,
-            (CHECKPOINTER, _) => self.is_checkpointing = lock == Lock::Exclusive,
+            (CHECKPOINTER, _) => {
+                self.is_checkpointing = lock == Lock::Exclusive;
+                self.database.checkpoint();
+            }
             // A checkpoint has nothing to do.
             (WRITER, _) if self.is_checkpointing => {}
             (WRITER, Lock::Exclusive) if !self.is_writing => {
@@ -168,6 +174,7 @@ impl Connection {
 
     /// Ends the transaction of a process that has closed the file, or died.
     pub(crate) fn abandon(&mut self) {
+        self.database.checkpoint();
         if let Some(rollback) = &mut self.rollback {
             rollback.abandon(&mut self.database);
         } else if self.is_writing || self.read_slot.is_some() {
@@ -238,6 +245,7 @@ impl Connection {
         match (part, &mut self.rollback) {
             (Part::Journal, Some(rollback)) => rollback.delete_journal(&mut self.database)?,
             (Part::Wal, None) if self.read_slot.is_none() && !self.is_writing => {
+                self.database.checkpoint();
                 self.rollback = Some(Rollback::new())
             }
             (Part::Index, None) => {}

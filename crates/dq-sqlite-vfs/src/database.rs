@@ -129,6 +129,9 @@ pub(crate) struct Database {
     locking: Locking,
     pub(crate) wal: Wal,
     pub(crate) index: WalIndex,
+    /// Up to this size in bytes, the WAL outlasts its transactions, so that the next one appends to it. Its frames are valid for as
+    /// long as SQLite's page cache is.
+    pub(crate) kept_wal_max: usize,
     cookie: SchemaCookie,
     /// The version that SQLite's page cache belongs to.
     cached: Option<VersionId>,
@@ -159,6 +162,7 @@ impl Database {
             source,
             locking,
             index: WalIndex::new(),
+            kept_wal_max: 0,
             cookie: SchemaCookie::default(),
             cached: None,
             snapshot: None,
@@ -226,6 +230,7 @@ impl Database {
                 self.cookie.invalidate();
             }
             self.index.reset(version.page_count.max(1));
+            self.wal.clear();
             self.cached = Some(version);
             self.expects_relock = true;
         }
@@ -285,9 +290,18 @@ impl Database {
 
     fn end(&mut self) {
         if self.snapshot.take().is_some() {
+            if self.kept_wal_max == 0 || self.wal.len() > self.kept_wal_max {
+                self.checkpoint();
+            }
+            self.source.release();
+        }
+    }
+
+    /// Empties the WAL, unless a transaction is open. The database has all committed frames already.
+    pub(crate) fn checkpoint(&mut self) {
+        if self.snapshot.is_none() {
             self.index.mark_checkpointed();
             self.wal.clear();
-            self.source.release();
         }
     }
 

@@ -7,8 +7,17 @@ use crate::database::{Connection, Database, Locking};
 use crate::{Error, PAGE_SIZE, Source, codes};
 use dq_wire::wal::index::{self, HEADER_SIZE};
 use dq_wire::wal::{self, FRAME_HEADER_SIZE, FRAME_SIZE, Location, WAL_HEADER_SIZE};
+use std::ops::Range;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
+
+/// The size up to which a WAL is kept between transactions.
+const KEPT_WAL_MAX: usize = 64 * FRAME_SIZE;
+
+// Offsets in the WAL index.
+const BACKFILLED: Range<usize> = 96..100;
+const FIRST_READ_MARK: Range<usize> = 104..108;
+const BACKFILL_ATTEMPTED: Range<usize> = 128..132;
 
 /// The transactions of one connection in WAL mode.
 pub struct Mounted {
@@ -36,6 +45,19 @@ impl Mounted {
     /// Takes a read lock. If that changes the header, the snapshot outlasts one unlock, since SQLite locks again.
     pub fn lock_read(&mut self) -> Result<(), Error> {
         self.database.lock_read(&Opaque)
+    }
+
+    /// Lets SQLite append to a small WAL from now on, up to the next [`Mounted::checkpoint`]. Restarting it for each transaction
+    /// would nearly double the calls of a commit, each of which is a round trip through the kernel.
+    pub fn keep_frames(&mut self) {
+        self.database.kept_wal_max = KEPT_WAL_MAX;
+    }
+
+    /// Tells SQLite that the database has all frames, at once or when the open transaction ends. Its own checkpoint then
+    /// has nothing to write.
+    pub fn checkpoint(&mut self) {
+        self.database.kept_wal_max = 0;
+        self.database.checkpoint();
     }
 
     /// Takes a read lock whose snapshot ends at the next unlock.
@@ -114,6 +136,8 @@ impl Mounted {
                 let mut header = self.header();
                 // No frames, and a new salt.
                 header[16..20].fill(0);
+                header[BACKFILLED].fill(0);
+                header[BACKFILL_ATTEMPTED].fill(0);
                 header[32..40].copy_from_slice(&data[16..24]);
                 self.set_header(header);
                 true
@@ -162,8 +186,10 @@ impl Mounted {
         {
             *bytes = word.load(Relaxed).to_ne_bytes();
         }
-        // A usable read mark saves a writer two calls.
-        header[104..108].fill(0);
+        // A usable read mark saves two calls. If all frames are backfilled, it is needed only after the WAL has restarted.
+        let last_frame = self.database.index.last_frame().to_ne_bytes();
+        let is_backfilled = header[BACKFILLED] == last_frame;
+        header[FIRST_READ_MARK].copy_from_slice(&if is_backfilled { [0; 4] } else { last_frame });
         header
     }
 

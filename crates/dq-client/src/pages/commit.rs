@@ -207,7 +207,9 @@ impl PageSession {
             Some(PageRequest::Commit { total, .. }) => COMMIT_TIME_PER_PAGE * *total,
             _ => Duration::ZERO,
         };
-        let timeout = self.timeout.max(GRACE).saturating_add(replication);
+        // Rounded down, so that a small commit need not change its socket's timeout.
+        let extra = Duration::from_millis(replication.as_millis() as u64 / 50 * 50);
+        let timeout = self.timeout.max(GRACE).saturating_add(extra);
         let pages = requests.iter().map(|request| match request {
             PageRequest::Write { pages } | PageRequest::Commit { pages, .. } => pages.len() as u32,
             _ => 0,

@@ -1,6 +1,7 @@
 //! `dq-server exec`: what happens before, around and after the program. The mount itself has its own tests.
 
 mod bypass;
+mod commits;
 mod import;
 mod local_reads;
 pub(crate) mod relay;

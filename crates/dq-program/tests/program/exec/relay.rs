@@ -20,6 +20,8 @@ pub(crate) struct Relay {
     pub(super) delays_commit: AtomicBool,
     /// A COMMIT has arrived, and has not been passed on yet.
     pub(super) has_commit: AtomicBool,
+    /// The type of each message that a client has sent.
+    pub(super) kinds: Mutex<Vec<u8>>,
     /// Each request takes half a second.
     pub(crate) is_slow: AtomicBool,
     /// The next write that asks for a receipt is lost, with its connection.
@@ -51,6 +53,7 @@ impl Relay {
     }
 
     fn forward(&self, link: &Link, request: &Frame) -> io::Result<()> {
+        (self.kinds.lock().expect("not poisoned")).push(request.header.kind);
         if self.is_slow.load(SeqCst) {
             thread::sleep(Duration::from_millis(500));
         }
