@@ -44,6 +44,7 @@ impl<'r> Row<'r> {
     ///
     /// # Errors
     /// Returns [`ErrorKind::Type`] if there is no such column.
+    #[inline]
     pub fn get_ref(&self, column: impl ColumnIndex) -> Result<ValueRef<'r>> {
         let index = column.index(self.columns())?;
         Ok(self.batch.value(self.index, index))

@@ -309,6 +309,7 @@ pub struct Parameters<'a>(pub &'a [u8]);
 impl<'a> Iterator for Scripts<'a> {
     type Item = Script<'a>;
 
+    #[inline]
     fn next(&mut self) -> Option<Script<'a>> {
         take(&mut self.0, decode_script)
     }
@@ -317,12 +318,14 @@ impl<'a> Iterator for Scripts<'a> {
 impl<'a> Iterator for Parameters<'a> {
     type Item = Parameter<'a>;
 
+    #[inline]
     fn next(&mut self) -> Option<Parameter<'a>> {
         take(&mut self.0, decode_parameter)
     }
 }
 
 /// Decodes the next item from bytes that have already been validated.
+#[inline]
 fn take<'a, T>(
     bytes: &mut &'a [u8],
     decode: impl Fn(&mut Reader<'a>) -> Result<T, DecodeError>,
@@ -333,6 +336,7 @@ fn take<'a, T>(
     Some(item)
 }
 
+#[inline]
 fn decode_script<'a>(reader: &mut Reader<'a>) -> Result<Script<'a>, DecodeError> {
     let malformed = reader.malformed("SQL of a batch", 0);
     Ok(Script {
@@ -341,6 +345,7 @@ fn decode_script<'a>(reader: &mut Reader<'a>) -> Result<Script<'a>, DecodeError>
     })
 }
 
+#[inline]
 fn decode_parameter<'a>(reader: &mut Reader<'a>) -> Result<Parameter<'a>, DecodeError> {
     let code = reader.u64()?;
     let value_type = u8::try_from(code & !NAMED).ok();

@@ -218,6 +218,7 @@ impl<'a> Reader<'a> {
     ///
     /// # Errors
     /// `Incomplete` if there is no NUL, or the padding is truncated.
+    #[inline]
     pub fn text(&mut self) -> Result<&'a [u8], DecodeError> {
         let rest = self.rest();
         // The distance to the NUL is unknown, but at least the current word must be completed.
@@ -293,12 +294,14 @@ pub fn put_i64(out: &mut Vec<u8>, value: i64) {
 }
 
 /// Appends a floating-point word, bit for bit.
+#[inline]
 pub fn put_f64(out: &mut Vec<u8>, value: f64) {
     out.extend_from_slice(&value.to_le_bytes());
 }
 
 /// Appends a padded string. On the wire a string ends at its first NUL, so anything after a NUL in `text` is dropped,
 /// as in C dqlite.
+#[inline]
 pub fn put_text(out: &mut Vec<u8>, text: &[u8]) {
     let text = CStr::from_bytes_until_nul(text).map_or(text, CStr::to_bytes);
     out.extend_from_slice(text);
@@ -306,6 +309,7 @@ pub fn put_text(out: &mut Vec<u8>, text: &[u8]) {
 }
 
 /// Appends a blob: length, bytes, zero padding.
+#[inline]
 pub fn put_blob(out: &mut Vec<u8>, blob: &[u8]) {
     put_u64(out, blob.len() as u64);
     out.extend_from_slice(blob);

@@ -30,18 +30,21 @@ pub enum Lexeme {
 
 impl Lexeme {
     /// Returns whether SQLite skips it.
+    #[inline]
     pub fn is_blank(self) -> bool {
         matches!(self, Lexeme::Space | Lexeme::Comment(_))
     }
 }
 
 /// Returns whether a byte can be part of an identifier.
+#[inline]
 pub fn is_name(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'$') || byte >= 0x80
 }
 
 /// Returns the first token and its length. For a comment or quote, the length covers only the opening delimiter.
 /// Returns `None` at the end of the input and at a NUL, where SQLite stops reading.
+#[inline]
 pub fn opening(text: &[u8]) -> Option<(Lexeme, usize)> {
     Some(match text {
         [] | [0, ..] => return None,
@@ -63,6 +66,7 @@ pub fn opening(text: &[u8]) -> Option<(Lexeme, usize)> {
 }
 
 /// Like [`opening`], but includes the whole comment or quote. An unterminated one extends to the end of the input.
+#[inline]
 pub fn first(text: &[u8]) -> Option<(Lexeme, usize)> {
     let (lexeme, mut length) = opening(text)?;
     if let Lexeme::Comment(end) | Lexeme::Quote(end) = lexeme {

@@ -58,6 +58,7 @@ impl Cursor {
         })
     }
 
+    #[inline]
     fn next_value<'a>(&mut self, bytes: &'a [u8]) -> Option<Result<ValueRef<'a>, DecodeError>> {
         if self.taken == self.count {
             return None;
@@ -147,6 +148,7 @@ impl<'a> Params<'a> {
     /// # Errors
     /// The value's type is not allowed for parameters, or its bytes are invalid or truncated. The cursor does not
     /// advance, so every later call returns the same error.
+    #[inline]
     pub fn next_value(&mut self) -> Option<Result<ValueRef<'a>, DecodeError>> {
         self.cursor.next_value(self.bytes)
     }
@@ -221,6 +223,7 @@ impl ParamsBuf {
     ///
     /// # Errors
     /// As for [`Params::next_value`].
+    #[inline]
     pub fn next_value(&mut self) -> Option<Result<ValueRef<'_>, DecodeError>> {
         self.cursor.next_value(&self.bytes)
     }

@@ -89,6 +89,7 @@ impl<'a> ValueRef<'a> {
 
     /// Appends the value, without its type.
     #[doc(hidden)]
+    #[inline]
     pub fn encode(&self, out: &mut Vec<u8>) {
         match *self {
             ValueRef::Integer(n) | ValueRef::UnixTime(n) => put_i64(out, n),
@@ -105,6 +106,7 @@ impl<'a> ValueRef<'a> {
     /// # Errors
     /// `Incomplete` if the value is truncated, `Malformed` for an impossible blob length.
     #[doc(hidden)]
+    #[inline]
     pub fn decode(
         value_type: ValueType,
         reader: &mut Reader<'a>,

@@ -14,7 +14,6 @@ use dq_wire::{Value, ValueRef};
 use xxhash_rust::xxh3::Xxh3;
 
 use super::handle::Prepared;
-use super::values::row_size;
 use crate::sql;
 
 /// The maximum number of statements.
@@ -190,7 +189,7 @@ impl Results {
         }
         match stepped {
             // Reading a `zeroblob` would expand it.
-            Ok(Step::Row) if row_size(stmt) > RESULTS_MAX => return false,
+            Ok(Step::Row) if stmt.row_size() > RESULTS_MAX => return false,
             Ok(Step::Row) => stmt.for_each_column(|_, value| match value {
                 ColumnRef::Null => self.put(b'n', b""),
                 ColumnRef::Integer(number) => self.put(b'i', &number.to_le_bytes()),

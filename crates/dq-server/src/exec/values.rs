@@ -83,13 +83,6 @@ pub(super) fn is_any(decltype: &[u8], names: &[&str]) -> bool {
         .any(|name| decltype.eq_ignore_ascii_case(name.as_bytes()))
 }
 
-/// Returns the size of the current row's values, in bytes.
-pub(super) fn row_size(stmt: &Stmt) -> usize {
-    (0..stmt.column_count())
-        .map(|i| stmt.column_size(i))
-        .fold(0, usize::saturating_add)
-}
-
 fn value(column: ColumnRef<'_>, class: ColumnClass, typed_null: TypedNull) -> ValueRef<'_> {
     match (column, class) {
         (ColumnRef::Integer(v), ColumnClass::Date) => ValueRef::UnixTime(v),

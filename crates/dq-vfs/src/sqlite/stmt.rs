@@ -426,7 +426,18 @@ impl Stmt {
     /// Returns the size of a column's value in the current row, in bytes; 8 for a number. Does not expand a
     /// `zeroblob`, so it can be used before reading a value that may be too large.
     pub fn column_size(&self, index: usize) -> usize {
-        let _entered = self.handle.enter();
+        self.entered_column_size(&self.handle.enter(), index)
+    }
+
+    /// Returns the sum of [`Stmt::column_size`] over the current row.
+    pub fn row_size(&self) -> usize {
+        let entered = self.handle.enter();
+        let sizes = (0..self.shape.columns).map(|index| self.entered_column_size(&entered, index));
+        sizes.fold(0, usize::saturating_add)
+    }
+
+    #[inline]
+    fn entered_column_size(&self, _entered: &Entered<'_>, index: usize) -> usize {
         let Ok(index) = c_int::try_from(index) else {
             return 0;
         };

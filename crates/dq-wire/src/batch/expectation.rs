@@ -46,6 +46,7 @@ impl Expectation {
         Err(format!("{verb} {count} row{plural}, expected {expected}"))
     }
 
+    #[inline]
     pub(super) fn decode(reader: &mut Reader<'_>) -> Result<Expectation, DecodeError> {
         Ok(Expectation {
             counted: match reader.u64()? {
@@ -76,6 +77,7 @@ pub struct Expectations<'a>(pub &'a [u8]);
 impl Iterator for Expectations<'_> {
     type Item = Expectation;
 
+    #[inline]
     fn next(&mut self) -> Option<Expectation> {
         super::take(&mut self.0, Expectation::decode)
     }

@@ -22,7 +22,11 @@ pub struct Numbering<'a> {
 
 /// Returns false if SQL has no parameter such as `$2`. This is much faster than numbering it.
 pub fn has_numbered_name(sql: &[u8]) -> bool {
-    (sql.windows(2)).any(|pair| matches!(pair, [b'$' | b':' | b'@', b'0'..=b'9']))
+    // Without a branch, this compiles to vector instructions.
+    let pairs = sql.iter().zip(sql.get(1..).unwrap_or_default());
+    pairs.fold(false, |found, (&sign, digit)| {
+        found | (((sign == b'$') | (sign == b':') | (sign == b'@')) & digit.is_ascii_digit())
+    })
 }
 
 /// Returns the number in a name such as `$2`, `:2` or `$2::int`.

@@ -9,7 +9,6 @@ use dq_wire::{RowsEncoder, RowsEnd};
 use super::handle::{Handle, Prepared, lookup};
 use super::parameters::may_be_script;
 use super::transcript::Transcript;
-use super::values::row_size;
 use super::{
     Call, HUGE_ROWS_BYTES, INLINE_STEPS, NOMEM, Outcome, RETURNING_BYTES, ROW_BYTES_MAX,
     ROWS_JOB_BYTES, ROWS_MESSAGE_BYTES, Refresh, Rights, Rows, STATEMENTS_PER_JOB, Text, TypedNull,
@@ -488,7 +487,7 @@ impl Run<'_> {
             let mut batch = RowsEncoder::begin(messages, names);
             loop {
                 match stepped {
-                    Stepped::Row if row_size(&prepared.stmt) > ROW_BYTES_MAX => {
+                    Stepped::Row if prepared.stmt.row_size() > ROW_BYTES_MAX => {
                         undo(db, &mut prepared.stmt);
                         let outcome = Outcome::failed(18, "string or blob too big");
                         return stopped(outcome, batch.discard());
