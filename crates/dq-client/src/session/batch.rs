@@ -4,7 +4,9 @@ use dq_wire::batch::{self, Batch, Options, Results, ScriptResult, UNSUPPORTED};
 
 use super::{Call, Session};
 use crate::error::{Error, Result};
+use crate::params::to_wire;
 use crate::sql::Script;
+use crate::value::{ToValue, Value};
 
 impl Session {
     /// Executes an encoded batch on a session that has no open transaction. The batch must not leave one either.
@@ -43,6 +45,27 @@ impl Session {
         statements: &[&str],
         busy_timeout_ms: u32,
     ) -> Result<Option<(usize, Option<Error>)>> {
+        let statements = Vec::from_iter(statements.iter().map(|sql| (*sql, &[][..])));
+        self.run_each(&statements, busy_timeout_ms)
+    }
+
+    /// Like [`Session::execute_each`], with values for each statement's `?`.
+    ///
+    /// # Errors
+    /// Fails if a value cannot be sent, or if the transaction or the session has ended.
+    #[doc(hidden)]
+    pub fn execute_each_with(
+        &mut self,
+        statements: &[(&str, &[Value])],
+    ) -> Result<Option<(usize, Option<Error>)>> {
+        self.run_each(statements, 0)
+    }
+
+    fn run_each(
+        &mut self,
+        statements: &[(&str, &[Value])],
+        busy_timeout_ms: u32,
+    ) -> Result<Option<(usize, Option<Error>)>> {
         let options = Options {
             busy_timeout_ms,
             stop_on_error: true,
@@ -50,10 +73,15 @@ impl Session {
             ..Options::default()
         };
         let mut body = options.begin();
-        for sql in statements {
-            batch::put_script(&mut body, sql.as_bytes(), []);
+        for (sql, values) in statements {
+            let values = values
+                .iter()
+                .map(|value| value.to_value())
+                .collect::<Result<Vec<_>, _>>()?;
+            let values = to_wire(&values)?.into_iter().map(|value| (None, value));
+            batch::put_script(&mut body, sql.as_bytes(), values);
         }
-        let first = Script::new(statements.first().unwrap_or(&""));
+        let first = Script::new(statements.first().map_or("", |(sql, _)| sql));
         self.start(
             &first,
             Call::Batch(&Batch::decode(&body, false).map_err(Error::malformed)?),

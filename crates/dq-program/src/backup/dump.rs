@@ -5,15 +5,15 @@ use std::io::{self, Write};
 use dq_client::{Pool, Session, TxMode, ValueRef};
 
 use crate::sql::format::{plain, strings};
-use crate::sql::literal::{literal, portable, quoted, value};
+use crate::sql::literal::{cast_to_text, literal, portable, quoted, value};
 use crate::sql::splitter::{ended, words};
 
-/// An SQL expression that renders a value as a literal. `quote` alone would truncate text at a NUL.
-const LITERAL: &str = "CASE WHEN typeof(?)='text' AND instr(?,char(0)) \
-                       THEN 'CAST('||quote(CAST(? AS BLOB))||' AS TEXT)' ELSE quote(?) END";
+/// An SQL expression for a value in a dump. It gives an integer, a literal as a text, or the UTF-8 of a text as a blob. `quote`
+/// is slow, and would truncate a text at a NUL, but only it knows which digits SQLite reads back as the same real.
+const LITERAL: &str =
+    "CASE typeof(?) WHEN 'integer' THEN ? WHEN 'text' THEN CAST(? AS BLOB) ELSE quote(?) END";
 
-/// The same for a UTF-16 database, whose bytes would mean different text in a new database. A node sends text that
-/// contains a NUL as a blob of its UTF-8.
+/// The same for a UTF-16 database, where a cast gives other bytes. A node sends text that contains a NUL as a blob of its UTF-8.
 const LITERAL_UTF16: &str =
     "CASE WHEN typeof(?)='text' AND instr(?,char(0)) THEN ? ELSE quote(?) END";
 
@@ -191,20 +191,21 @@ impl Dump<'_> {
         let values = stored.iter().map(|name| template.replace('?', name));
         let values = values.collect::<Vec<_>>().join(",");
         let sql = format!("SELECT {values} FROM {}", quoted(table));
-        let out = &mut *self.out;
+        let mut line = Vec::new();
         let mut rows = self.session.query(&sql, ())?;
         while let Some(row) = rows.next()? {
-            out.write_all(head.as_bytes())?;
+            line.clear();
+            line.extend_from_slice(head.as_bytes());
             for index in 0..stored.len() {
-                out.write_all(if index > 0 { b"," } else { b"" })?;
-                match row.get_ref(index)? {
-                    text @ ValueRef::Blob(_) => {
-                        out.write_all(&[b"CAST(", &*value(&text), b" AS TEXT)"].concat())?;
-                    }
-                    literal => out.write_all(&portable(plain(&literal)))?,
-                }
+                line.extend_from_slice(if index > 0 { b"," } else { b"" });
+                line.extend_from_slice(&match row.get_ref(index)? {
+                    ValueRef::Blob(text) if text.contains(&0) => cast_to_text(text).into(),
+                    ValueRef::Blob(text) => portable(value(&ValueRef::Text(text))),
+                    literal => portable(plain(&literal)),
+                });
             }
-            out.write_all(b");\n")?;
+            line.extend_from_slice(b");\n");
+            self.out.write_all(&line)?;
         }
         Ok(())
     }

@@ -101,7 +101,7 @@ impl Search<'_> {
         while left > 0 {
             let (page, here) = (self.visit(number)?, left.min(self.usable - 4));
             self.unused(number, &page, 4 + here..self.usable)?;
-            (number, left) = (u32_at(&page, 0), left - here);
+            (number, left) = (u32_at(&*page, 0), left - here);
         }
         Ok(())
     }
@@ -109,23 +109,23 @@ impl Search<'_> {
     /// Searches a page of the free list and the pages that it lists, and returns the next one.
     fn trunk(&mut self, number: u32) -> io::Result<u32> {
         let page = self.visit(number)?;
-        let end = 8 + 4 * u32_at(&page, 4) as usize;
+        let end = 8 + 4 * u32_at(&*page, 4) as usize;
         self.unused(number, &page, end..self.usable)?;
-        for free in (8..end).step_by(4).map(|at| u32_at(&page, at)) {
+        for free in (8..end).step_by(4).map(|at| u32_at(&*page, at)) {
             let content = self.visit(free)?;
             self.unused(free, &content, 0..self.usable)?;
         }
-        Ok(u32_at(&page, 0))
+        Ok(u32_at(&*page, 0))
     }
 
     /// Reads a page, which may have only one use.
-    fn visit(&mut self, number: u32) -> io::Result<PageBytes> {
+    fn visit(&mut self, number: u32) -> io::Result<Box<PageBytes>> {
         match self.is_seen.get_mut((number as usize).wrapping_sub(1)) {
             Some(is_seen @ false) => *is_seen = true,
             _ => return Err(inconsistent(number)),
         }
-        let mut page = [0; PAGE_SIZE];
-        self.file.read_exact_at(&mut page, offset_of(number))?;
+        let mut page = Box::new([0; PAGE_SIZE]);
+        self.file.read_exact_at(&mut *page, offset_of(number))?;
         Ok(page)
     }
 

@@ -183,8 +183,7 @@ impl Loader<'_> {
         while rows.step()? == Step::Row {
             count += 1;
             self.bar.inc(1);
-            let size = (0..columns.len()).map(|index| rows.column_size(index));
-            let size: usize = size.sum();
+            let size = rows.row_size();
             if size > *STATEMENT_BYTES_MAX {
                 bail!("row {count} has {size} bytes, more than a request can hold");
             }

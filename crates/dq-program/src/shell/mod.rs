@@ -46,6 +46,9 @@ const FAILED: u8 = 1;
 /// Exit status if no leader is found at the start.
 const UNREACHABLE: u8 = 2;
 
+/// Bytes of output that are written at once, unless a statement ends first.
+const OUTPUT_BUFFER: usize = 64 << 10;
+
 /// Maximum nesting of `.read`.
 const DEPTH_MAX: u32 = 20;
 
@@ -178,7 +181,7 @@ impl Sql {
         };
         let default = if on_terminal { Mode::Table } else { Mode::List };
         let output = Output::new(
-            io::BufWriter::new(io::stdout()),
+            io::BufWriter::with_capacity(OUTPUT_BUFFER, io::stdout()),
             self.mode.unwrap_or(default),
             self.headers.then_some(true),
         );

@@ -113,8 +113,7 @@ impl<R: Read> Read for Source<R> {
                 decoder.decode_to_utf8_without_replacement(raw, &mut text, raw.is_empty());
             text.truncate(written);
             let is_utf8 = decoder.encoding() == UTF_8;
-            let nul =
-                (text.iter().position(|byte| *byte == 0)).filter(|_| !(self.allows_nul && is_utf8));
+            let nul = memchr::memchr(0, &text).filter(|_| !(self.allows_nul && is_utf8));
             text.truncate(nul.unwrap_or(written));
             self.is_past_first_line |= text.split_last().is_some_and(|(_, it)| it.contains(&b'\n'));
             // UTF-16 may be malformed as UTF-8 before its first NUL.

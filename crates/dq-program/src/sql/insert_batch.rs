@@ -1,4 +1,6 @@
-//! Multi-row INSERTs, which save round trips when loading data.
+//! Multi-row INSERTs, several in each request, which save round trips when loading data.
+
+use std::collections::VecDeque;
 
 use dq_client::{Session, Value};
 
@@ -6,12 +8,25 @@ use dq_client::{Session, Value};
 const PARAMS_MAX: usize = 250;
 
 /// Maximum bytes per INSERT, unless a single row is larger.
-const BATCH_BYTES: usize = 1 << 20;
+const INSERT_BYTES: usize = 1 << 20;
+
+/// The INSERTs are sent once they have this many bytes, counting 16 for each value's encoding.
+const REQUEST_BYTES: usize = 256 << 10;
 
 /// Buffered rows of one table.
 pub(crate) struct Batch {
     head: String,
-    placeholders: String,
+    /// Only the last one can take further rows. After a failed send, the first one has failed.
+    inserts: VecDeque<Insert>,
+    /// The sums over all of them.
+    values: usize,
+    bytes: usize,
+    /// Cleared once the server has refused several statements in one request, as C dqlite does.
+    sends_several: bool,
+}
+
+struct Insert {
+    sql: String,
     values: Vec<Value>,
     bytes: usize,
 }
@@ -21,64 +36,86 @@ impl Batch {
     pub(crate) fn new(table: &str, columns: &str) -> Batch {
         Batch {
             head: format!("INSERT INTO {table}({columns}) VALUES "),
-            placeholders: String::new(),
-            values: Vec::new(),
+            inserts: VecDeque::new(),
+            values: 0,
             bytes: 0,
+            sends_several: true,
         }
     }
 
-    /// Adds a row of this many bytes, first sending the buffered rows if it does not fit.
+    /// Adds a row of this many bytes, first sending the buffered rows if they are enough.
     pub(crate) fn add(
         &mut self,
         target: &mut Session,
         row: Vec<Cell>,
         bytes: usize,
     ) -> dq_client::Result<()> {
-        let fits = self.values.len() + row.len() <= PARAMS_MAX && self.bytes + bytes <= BATCH_BYTES;
-        if !fits {
-            self.send(target)?;
+        let has_room = |last: &Insert| {
+            last.values.len() + row.len() <= PARAMS_MAX && last.bytes + bytes <= INSERT_BYTES
+        };
+        if !self.inserts.back().is_some_and(has_room) {
+            if self.bytes + 16 * self.values >= REQUEST_BYTES {
+                self.send(target)?;
+            }
+            self.inserts.push_back(Insert {
+                sql: self.head.clone(),
+                values: Vec::with_capacity(PARAMS_MAX),
+                bytes: 0,
+            });
         }
-        self.placeholders.push_str(if self.placeholders.is_empty() {
-            "("
-        } else {
-            ",("
-        });
+        let last = self.inserts.back_mut().expect("one has room, or is new");
+        (self.values, self.bytes) = (self.values + row.len(), self.bytes + bytes);
+        last.bytes += bytes;
+        last.sql
+            .push_str(if last.values.is_empty() { "(" } else { ",(" });
         for (index, Cell { placeholder, value }) in row.into_iter().enumerate() {
-            self.placeholders.push_str(if index > 0 { "," } else { "" });
-            self.placeholders.push_str(placeholder);
-            self.values.push(value);
+            last.sql.push_str(if index > 0 { "," } else { "" });
+            last.sql.push_str(placeholder);
+            last.values.push(value);
         }
-        self.placeholders.push(')');
-        self.bytes += bytes;
+        last.sql.push(')');
         Ok(())
     }
 
-    /// Sends the buffered rows.
+    /// Sends the buffered rows. Those of the INSERTs that succeed leave the buffer.
     pub(crate) fn send(&mut self, target: &mut Session) -> dq_client::Result<()> {
-        if !self.values.is_empty() {
-            let sql = format!("{}{}", self.head, self.placeholders);
-            target.execute(&sql, &self.values)?;
+        if self.sends_several && self.inserts.len() > 1 {
+            let all = Vec::from_iter(self.inserts.iter().map(|it| (&*it.sql, &*it.values)));
+            match target.execute_each_with(&all)? {
+                Some((count, error)) => {
+                    (0..count).for_each(|_| self.forget_first());
+                    error.map_or(Ok(()), Err)?;
+                }
+                None => self.sends_several = false,
+            }
         }
-        self.placeholders.clear();
-        self.values.clear();
-        self.bytes = 0;
+        while let Some(first) = self.inserts.front() {
+            target.execute(&first.sql, &first.values)?;
+            self.forget_first();
+        }
         Ok(())
+    }
+
+    fn forget_first(&mut self) {
+        if let Some(first) = self.inserts.pop_front() {
+            (self.values, self.bytes) =
+                (self.values - first.values.len(), self.bytes - first.bytes);
+        }
     }
 
     /// Returns the number of buffered values.
     pub(crate) fn values(&self) -> usize {
-        self.values.len()
+        self.values
     }
 
     /// After a failed send, finds the index of the offending row by retrying row by row. Leaves the table unchanged.
     pub(crate) fn find_refused(&self, target: &mut Session, columns: usize) -> Option<usize> {
+        let failed = self.inserts.front()?;
+        let placeholders = failed.sql.get(self.head.len() + 1..failed.sql.len() - 1)?;
         // With ON CONFLICT FAIL, the rows before it are in the table.
         let kept: i64 = target.query_one("SELECT changes()", ()).ok()?;
         target.execute("SAVEPOINT \".row\"", ()).ok()?;
-        let placeholders = self
-            .placeholders
-            .get(1..self.placeholders.len().checked_sub(1)?)?;
-        let rows = placeholders.split("),(").zip(self.values.chunks(columns));
+        let rows = placeholders.split("),(").zip(failed.values.chunks(columns));
         let mut rows = rows.enumerate().skip(usize::try_from(kept).unwrap_or(0));
         let refused = rows.find(|(_, (placeholders, values))| {
             let sql = format!("{}({placeholders})", self.head);
@@ -99,7 +136,9 @@ pub(crate) struct Cell {
 impl Cell {
     pub(crate) fn text(text: &[u8]) -> Cell {
         match std::str::from_utf8(text) {
-            Ok(text) if !text.contains('\0') => Value::Text(text.to_owned()).into(),
+            Ok(text) if memchr::memchr(0, text.as_bytes()).is_none() => {
+                Value::Text(text.to_owned()).into()
+            }
             // Text in the wire protocol ends at the first NUL, whereas SQLite's may contain NULs.
             Ok(text) if !text.contains(char::MAX) => Cell {
                 placeholder: "replace(?,char(1114111),char(0))",

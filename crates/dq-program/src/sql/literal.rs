@@ -2,8 +2,10 @@
 
 use std::borrow::Cow;
 
+use data_encoding::HEXUPPER;
 pub(crate) use dq_backup::internals::sqlite_file::{literal, quoted};
 use dq_client::ValueRef;
+use memchr::memchr;
 
 use super::format::{enclosed, plain};
 
@@ -46,15 +48,19 @@ pub(crate) fn value<'v>(value: &ValueRef<'v>) -> Cow<'v, [u8]> {
 }
 
 fn blob(bytes: &[u8]) -> String {
-    let digits: String = bytes.iter().map(|byte| format!("{byte:02X}")).collect();
-    format!("X'{digits}'")
+    format!("X'{}'", HEXUPPER.encode(bytes))
+}
+
+/// Returns an expression for a text with these bytes.
+pub(crate) fn cast_to_text(bytes: &[u8]) -> Vec<u8> {
+    format!("CAST({} AS TEXT)", blob(bytes)).into()
 }
 
 /// Rewrites a text literal so that it survives editors and other programs: `sqlite3` drops a carriage return at the end
 /// of a line, and bytes that are not UTF-8 would corrupt the file's encoding.
 pub(crate) fn portable(literal: Cow<'_, [u8]>) -> Cow<'_, [u8]> {
     let is_text = literal.first() == Some(&b'\'');
-    if !is_text || (!literal.contains(&b'\r') && std::str::from_utf8(&literal).is_ok()) {
+    if !is_text || (memchr(b'\r', &literal).is_none() && std::str::from_utf8(&literal).is_ok()) {
         return literal;
     }
     let Ok(text) = std::str::from_utf8(&literal) else {
@@ -68,7 +74,7 @@ pub(crate) fn portable(literal: Cow<'_, [u8]>) -> Cow<'_, [u8]> {
                 bytes.push(byte);
             }
         }
-        return Cow::Owned(format!("CAST({} AS TEXT)", blob(&bytes)).into());
+        return cast_to_text(&bytes).into();
     };
     let free = |sign: &String| !text.contains(sign.as_str());
     let signs =

@@ -5,6 +5,7 @@
 
 use dq_wire::sql::{self, Lexeme, ScanState};
 pub(crate) use dq_wire::sql::{begins_with, is_in, statements, words};
+use memchr::{memchr, memchr_iter};
 
 /// The byte order mark.
 pub(crate) const BOM: char = '\u{feff}';
@@ -49,10 +50,20 @@ impl Splitter {
     /// Returns the next complete statement.
     pub(crate) fn next(&mut self) -> Option<Statement> {
         while self.at < self.text.len() {
+            if self.state == ScanState::Other && self.until.is_none() {
+                // Only a semicolon ends such a statement, and only quotes and comments hide one. Each line ends with a line feed.
+                let matters = |byte| {
+                    matches!(
+                        byte,
+                        b';' | b'\'' | b'"' | b'`' | b'[' | b'-' | b'/' | b'\n'
+                    )
+                };
+                self.at += self.text[self.at..].bytes().position(matters).unwrap_or(0);
+            }
             let rest = &self.text[self.at..];
             let (lexeme, length) = match self.until {
                 None => sql::opening(rest.as_bytes()).unwrap_or((Lexeme::Other(0), 1)),
-                Some(end) => match rest.find(end) {
+                Some(end) => match find(rest, end) {
                     Some(length) => {
                         self.until = None;
                         (Lexeme::Space, length + end.len())
@@ -98,7 +109,7 @@ impl Splitter {
     /// to a command. The comment would hide the rest of a script whose lines end that way.
     pub(crate) fn needs_line_feeds(&self, line: &str) -> bool {
         let line = line.trim_start_matches(BOM).trim();
-        if !line.contains('\r') {
+        if memchr(b'\r', line.as_bytes()).is_none() {
             return false;
         }
         let after = |end| line.split_once(end).map_or("", |(_, rest)| rest);
@@ -121,6 +132,12 @@ impl Splitter {
         let sql = self.text[start..self.at].trim_end().to_owned();
         Some(Statement { sql, line })
     }
+}
+
+/// Like [`str::find`], which takes long to start for the few bytes of a literal.
+fn find(text: &str, delimiter: &str) -> Option<usize> {
+    let mut starts = memchr_iter(*delimiter.as_bytes().first()?, text.as_bytes());
+    starts.find(|at| text[*at..].starts_with(delimiter))
 }
 
 /// Returns the statements of a script.
@@ -159,6 +176,25 @@ mod tests {
         assert_eq!(found, want);
         let texts = want.iter().map(|(_, sql)| *sql);
         assert_eq!(Vec::from_iter(statements(text)), Vec::from_iter(texts));
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn splitter_agrees_with_the_lexer(text in "(a|é| |\n|;|'|\"|`|\\[|\\]|-|--|/|\\*|/\\* |\\*/| CREATE TRIGGER | END ){0,30}") {
+            let mut splitter = Splitter::default();
+            let mut found = Vec::new();
+            for line in text.split('\n') {
+                splitter.push(1, line);
+                found.extend(std::iter::from_fn(|| splitter.next()).map(|it| it.sql));
+            }
+            let text = text + "\n";
+            let mut expected = Vec::from_iter(statements(&text));
+            // Without a semicolon, only the splitter keeps a comment at the end.
+            if let Some(rest) = splitter.rest() {
+                proptest::prop_assert!(expected.pop().is_some_and(|it| rest.sql.starts_with(it.trim_end())));
+            }
+            proptest::prop_assert_eq!(found, expected);
+        }
     }
 
     #[test]

@@ -243,9 +243,13 @@ impl Inserter<'_> {
         let added = self.batch.add(self.session, cells, row.size());
         added.map_err(|error| self.with_line(error))?;
         self.lines.push_back(row.line);
+        self.forget_sent_lines();
+        Ok(())
+    }
+
+    fn forget_sent_lines(&mut self) {
         let sent = self.lines.len() - self.batch.values() / self.columns;
         self.lines.drain(..sent);
-        Ok(())
     }
 
     fn finish(&mut self) -> Result<(), ImportError> {
@@ -258,6 +262,7 @@ impl Inserter<'_> {
         if !matches!(error.kind(), ErrorKind::Constraint | ErrorKind::Sql) {
             return error.into();
         }
+        self.forget_sent_lines();
         let refused = self.batch.find_refused(self.session, self.columns);
         let location = match refused.and_then(|index| self.lines.get(index)) {
             Some(line) => format!("line {line}"),

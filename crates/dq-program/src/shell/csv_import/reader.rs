@@ -198,7 +198,7 @@ impl<R: BufRead> Reader<R> {
             }
             let mut used = 0;
             let mut ended = false;
-            for &byte in chunk {
+            while let Some(&byte) = chunk.get(used) {
                 used += 1;
                 if scanner.ends_return(byte) {
                     continue;
@@ -208,6 +208,7 @@ impl<R: BufRead> Reader<R> {
                     ended = true;
                     break;
                 }
+                used += scanner.take_ordinary(&chunk[used..], row);
             }
             self.input.consume(used);
             if ended {
@@ -223,7 +224,7 @@ impl<R: BufRead> Reader<R> {
     }
 }
 
-/// A byte-at-a-time state machine.
+/// The state machine that finds values and rows.
 struct Scanner {
     format: Format,
     /// The current line, from 1, and the number of its characters so far.
@@ -263,6 +264,26 @@ impl Scanner {
             row.bytes.truncate(kept);
         }
         row.end_value();
+    }
+
+    /// Within a value, adds the first bytes to the row for which [`Scanner::take`] would do no more than that. Returns their number.
+    fn take_ordinary(&mut self, bytes: &[u8], row: &mut Row) -> usize {
+        if !matches!(self.state, ScanState::Plain | ScanState::Quoted) || self.returned_within {
+            return 0;
+        }
+        let Format {
+            separator, row_end, ..
+        } = self.format;
+        let is_special = |&byte: &u8| {
+            matches!(byte, b'"' | b'\r' | b'\n')
+                | (byte == separator)
+                | (Some(byte) == row_end)
+                | OTHER_SEPARATORS.contains(&byte)
+        };
+        let run = &bytes[..bytes.iter().position(is_special).unwrap_or(bytes.len())];
+        self.column += run.iter().filter(|byte| **byte & 0xC0 != 0x80).count();
+        row.bytes.extend_from_slice(run);
+        run.len()
     }
 
     /// Adds a byte to the row, and returns whether it ends the row.
@@ -354,6 +375,31 @@ mod tests {
             let values = row.values().map(String::from_utf8_lossy);
             let values: Vec<_> = values.collect();
             found.push(format!("{}:{}", row.line, values.join("|")));
+        }
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn runs_of_bytes_are_read_like_single_bytes(
+            text in "(ab|é| |\t|,|;|\\||\"|\"\"|,\"|\",|\r|\n){0,25}",
+            separator in proptest::sample::select(&b",;\t"[..]),
+            row_end in proptest::option::of(proptest::strategy::Just(b'|')),
+            (quotes, trim) in proptest::prelude::any::<(bool, bool)>(),
+        ) {
+            let format = Format { separator, row_end, quotes, trim };
+            // With a buffer of one byte, there is never a run.
+            let [single, whole] = [1, 1000].map(|capacity| {
+                let input = io::BufReader::with_capacity(capacity, text.as_bytes());
+                let (mut reader, mut row, mut seen) = (Reader::new(input, format, 1000), Row::default(), Vec::new());
+                loop {
+                    let read = reader.read(&mut row);
+                    seen.push(format!("{read:?} {row:?}"));
+                    if !matches!(read, Ok(true)) {
+                        return seen;
+                    }
+                }
+            });
+            proptest::prop_assert_eq!(single, whole);
         }
     }
 

@@ -1,11 +1,11 @@
 //! Formats results in the output modes of `sqlite3`.
 
 mod grid;
+mod json;
 pub(super) mod plan;
 mod sink;
 
 use std::borrow::Cow;
-use std::fmt::{self, Write as _};
 use std::io::{self, Write};
 
 use clap::ValueEnum;
@@ -269,28 +269,8 @@ impl<W: Write> Output<W> {
     }
 
     fn object(&mut self, values: &[ValueRef<'_>], first: bool) -> io::Result<()> {
-        self.out.write_all(if first { b"[{" } else { b",\n{" })?;
-        for (index, (name, value)) in self.names.iter().zip(values).enumerate() {
-            let comma = if index > 0 { "," } else { "" };
-            write!(self.out, "{comma}{}:", Text(name))?;
-            match value {
-                ValueRef::Null => write!(self.out, "null")?,
-                ValueRef::Float(x) if x.is_infinite() => {
-                    write!(self.out, "{}1e999", if *x < 0.0 { "-" } else { "" })?;
-                }
-                ValueRef::Float(x) => write!(self.out, "{x:?}")?,
-                ValueRef::Text(text) | ValueRef::Iso8601(text) => {
-                    write!(self.out, "{}", Text(&String::from_utf8_lossy(text)))?;
-                }
-                // One character for each byte.
-                ValueRef::Blob(bytes) => {
-                    let text: String = bytes.iter().copied().map(char::from).collect();
-                    write!(self.out, "{}", Text(&text))?;
-                }
-                value => self.out.write_all(&plain(value))?,
-            }
-        }
-        self.out.write_all(b"}")
+        self.out.write_all(if first { b"[" } else { b",\n" })?;
+        json::write_object(&mut self.out, self.names.iter().zip(values))
     }
 
     fn lines(&mut self, values: &[ValueRef<'_>], first: bool) -> io::Result<()> {
@@ -359,37 +339,9 @@ impl<W: Write> Output<W> {
     }
 }
 
-/// A JSON string with all control characters escaped, including those above ASCII that a terminal might act on.
-struct Text<'a>(&'a str);
-
-impl fmt::Display for Text<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_char('"')?;
-        for c in self.0.chars() {
-            match c {
-                '"' | '\\' => write!(f, "\\{c}")?,
-                '\n' => f.write_str("\\n")?,
-                '\r' => f.write_str("\\r")?,
-                '\t' => f.write_str("\\t")?,
-                c if c.is_control() => write!(f, "\\u{:04x}", u32::from(c))?,
-                c => f.write_char(c)?,
-            }
-        }
-        f.write_char('"')
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn json_strings_escape_control_characters() {
-        assert_eq!(
-            Text("a\"b\\c\n\u{7f}ü").to_string(),
-            r#""a\"b\\c\n\u007fü""#
-        );
-    }
 
     fn written(mode: Mode, rows: &[[ValueRef<'_>; 2]]) -> String {
         let mut output = Output::new(Vec::new(), mode, None);

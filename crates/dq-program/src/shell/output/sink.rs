@@ -65,6 +65,15 @@ impl<W: Write> Write for Sink<W> {
         }
     }
 
+    // Values are short, and a buffer takes them much faster this way than through `write`.
+    #[inline]
+    fn write_all(&mut self, bytes: &[u8]) -> io::Result<()> {
+        match &mut self.file {
+            Some(file) => file.write_all(bytes),
+            None => self.main.write_all(bytes),
+        }
+    }
+
     fn flush(&mut self) -> io::Result<()> {
         match &mut self.file {
             Some(file) => file.flush(),

@@ -196,11 +196,13 @@ fn import_reports_the_line_of_a_rejected_row() {
     for (line, conflict) in [
         (300, "ABORT"),
         (998, "ABORT"),
+        (19_000, "ABORT"),
+        (29_999, "FAIL"),
         (300, "FAIL"),
         (300, "ROLLBACK"),
     ] {
         let row = |number| format!("{},x\n", number - usize::from(number == line));
-        let rows: String = (2..1000).map(row).collect();
+        let rows: String = (2..30_000).map(row).collect();
         fs::write(&file, format!("\n{rows}")).expect("written");
         let script = format!(
             ".bail off\nCREATE TABLE t(a UNIQUE ON CONFLICT {conflict}, b);\n.import '{}' t\nSELECT count(*) FROM t;\nDROP TABLE t;\n",
