@@ -34,13 +34,8 @@ pub(crate) struct Options {
     /// Rounds of each job on either side; an odd number has a median.
     #[arg(long, default_value = "3")]
     rounds: Rounds,
-    /// Run only the jobs whose names contain one of these, as in "Mount,import CSV".
-    #[arg(
-        long,
-        value_name = "TEXT,TEXT",
-        value_delimiter = ',',
-        conflicts_with = "update"
-    )]
+    /// Run only the jobs whose names contain this text, such as "Mount" or "import CSV". May be repeated.
+    #[arg(long, value_name = "TEXT", conflicts_with = "update")]
     only: Vec<String>,
     /// Directory in memory.
     #[arg(long, value_name = "DIR", default_value = "/dev/shm")]
