@@ -190,7 +190,7 @@ impl Results {
         match stepped {
             // Reading a `zeroblob` would expand it.
             Ok(Step::Row) if stmt.row_size() > RESULTS_MAX => return false,
-            Ok(Step::Row) => stmt.for_each_column(|_, value| match value {
+            Ok(Step::Row) => stmt.row().for_each(|value| match value {
                 ColumnRef::Null => self.put(b'n', b""),
                 ColumnRef::Integer(number) => self.put(b'i', &number.to_le_bytes()),
                 ColumnRef::Float(number) => self.put(b'f', &number.to_le_bytes()),

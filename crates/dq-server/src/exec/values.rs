@@ -56,24 +56,16 @@ impl Classes {
         true
     }
 
-    /// Returns the values of the current row in their wire representation.
+    /// Returns the values of the current row in their wire representation. See [`Stmt::row`] for the lock that this holds.
     pub(crate) fn values<'s>(
         &self,
         stmt: &'s Stmt,
         typed_null: TypedNull,
     ) -> impl ExactSizeIterator<Item = ValueRef<'s>> {
-        (0..stmt.column_count()).map(move |at| self.value(at, stmt.column(at), typed_null))
-    }
-
-    /// Returns the value of the column `at` in its wire representation.
-    pub(crate) fn value<'s>(
-        &self,
-        at: usize,
-        column: ColumnRef<'s>,
-        typed_null: TypedNull,
-    ) -> ValueRef<'s> {
-        let class = self.classes.get(at).copied();
-        value(column, class.unwrap_or(ColumnClass::Plain), typed_null)
+        stmt.row().enumerate().map(move |(at, column)| {
+            let class = self.classes.get(at).copied();
+            value(column, class.unwrap_or(ColumnClass::Plain), typed_null)
+        })
     }
 }
 

@@ -482,7 +482,7 @@ fn rows(prepared: &mut Prepared, take: Take<'_>) -> Outcome {
     }
     while step == Step::Row {
         row.clear();
-        stmt.for_each_column(|at, column| row.push(classes.value(at, column, TypedNull::Exact)));
+        (classes.values(stmt, TypedNull::Exact)).for_each(|value| row.push(value));
         take(&row.row())?;
         step = stmt.step().map_err(of_sqlite)?;
     }

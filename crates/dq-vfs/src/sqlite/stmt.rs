@@ -380,13 +380,11 @@ impl Stmt {
         self.entered_column(&self.handle.enter(), index)
     }
 
-    /// Passes each column of the current row to `take`, with its index. This locks the connection only once, so `take`
-    /// must not use SQLite.
-    pub fn for_each_column<'s>(&'s self, mut take: impl FnMut(usize, ColumnRef<'s>)) {
+    /// Returns the values of the current row. The connection is locked until the iterator is dropped, so the caller must
+    /// not use SQLite meanwhile.
+    pub fn row(&self) -> impl ExactSizeIterator<Item = ColumnRef<'_>> {
         let entered = self.handle.enter();
-        for index in 0..self.shape.columns {
-            take(index, self.entered_column(&entered, index));
-        }
+        (0..self.shape.columns).map(move |index| self.entered_column(&entered, index))
     }
 
     #[inline]
