@@ -196,7 +196,7 @@ pub(crate) fn hash(mut block: &[u8]) -> Option<i64> {
         block = rest;
     }
     let last = block.iter().rposition(|byte| *byte != 0)?;
-    Some(xxhash_rust::xxh3::xxh3_64(&block[..=last]) as i64)
+    Some(dq_os::hash::xxh3(0, &block[..=last]) as i64)
 }
 
 pub(crate) fn pack_block(block: &[u8]) -> Vec<u8> {
