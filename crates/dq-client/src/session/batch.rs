@@ -6,7 +6,7 @@ use super::{Call, Session};
 use crate::error::{Error, Result};
 use crate::params::to_wire;
 use crate::sql::Script;
-use crate::value::{ToValue, Value};
+use crate::value::Parameter;
 
 impl Session {
     /// Executes an encoded batch on a session that has no open transaction. The batch must not leave one either.
@@ -45,7 +45,7 @@ impl Session {
         statements: &[&str],
         busy_timeout_ms: u32,
     ) -> Result<Option<(usize, Option<Error>)>> {
-        let statements = Vec::from_iter(statements.iter().map(|sql| (*sql, &[][..])));
+        let statements = Vec::from_iter(statements.iter().map(|sql| (*sql, Vec::new())));
         self.run_each(&statements, busy_timeout_ms)
     }
 
@@ -56,14 +56,14 @@ impl Session {
     #[doc(hidden)]
     pub fn execute_each_with(
         &mut self,
-        statements: &[(&str, &[Value])],
+        statements: &[(&str, Vec<Parameter<'_>>)],
     ) -> Result<Option<(usize, Option<Error>)>> {
         self.run_each(statements, 0)
     }
 
     fn run_each(
         &mut self,
-        statements: &[(&str, &[Value])],
+        statements: &[(&str, Vec<Parameter<'_>>)],
         busy_timeout_ms: u32,
     ) -> Result<Option<(usize, Option<Error>)>> {
         let options = Options {
@@ -74,11 +74,7 @@ impl Session {
         };
         let mut body = options.begin();
         for (sql, values) in statements {
-            let values = values
-                .iter()
-                .map(|value| value.to_value())
-                .collect::<Result<Vec<_>, _>>()?;
-            let values = to_wire(&values)?.into_iter().map(|value| (None, value));
+            let values = to_wire(values)?.into_iter().map(|value| (None, value));
             batch::put_script(&mut body, sql.as_bytes(), values);
         }
         let first = Script::new(statements.first().map_or("", |(sql, _)| sql));

@@ -1,5 +1,6 @@
 //! Writes a database as SQL that `sqlite3` can load too, for `.dump` and `/db/backup?fmt=sql`.
 
+use std::collections::HashMap;
 use std::io::{self, Write};
 
 use dq_client::{Pool, Session, TxMode, ValueRef};
@@ -85,6 +86,11 @@ pub(crate) fn objects(is_chosen: impl Fn(&str) -> String) -> String {
     )
 }
 
+struct Column {
+    quoted_name: String,
+    is_generated: bool,
+}
+
 struct Dump<'d> {
     session: &'d mut Session,
     out: &'d mut dyn Write,
@@ -115,6 +121,7 @@ impl Dump<'_> {
              WHERE s.type = 'table' AND {chosen} ORDER BY l.type <> 'virtual', s.name LIKE 'sqlite\\_%' ESCAPE '\\', s.rowid"
             ),
         )?;
+        let columns = self.columns(chosen)?;
         let is_utf8 = self.list("PRAGMA encoding")? == ["UTF-8"];
         for table in &tables {
             let [name, sql, kind] = &table[..] else {
@@ -146,7 +153,8 @@ impl Dump<'_> {
             if ignores_checks {
                 writeln!(self.out, "PRAGMA ignore_check_constraints=ON;")?;
             }
-            self.dump_rows(name, is_utf8)?;
+            let columns = columns.get(name).map_or(&[][..], Vec::as_slice);
+            self.dump_rows(name, columns, is_utf8)?;
             if ignores_checks {
                 writeln!(self.out, "PRAGMA ignore_check_constraints=OFF;")?;
             }
@@ -175,12 +183,25 @@ impl Dump<'_> {
             .any(|line| line.starts_with("CHECK constraint")))
     }
 
-    fn dump_rows(&mut self, table: &str, is_utf8: bool) -> Result<(), Error> {
-        let name = literal(table);
-        let sql = format!("SELECT name, hidden FROM pragma_table_xinfo({name})");
-        let columns = texts(self.session, &sql)?;
-        let stored = columns.iter().filter(|column| column[1] == "0");
-        let stored: Vec<String> = stored.map(|column| quoted(&column[0])).collect();
+    /// Returns the columns of each chosen table, except virtual tables, whose module the node may lack.
+    fn columns(&mut self, chosen: &str) -> Result<HashMap<String, Vec<Column>>, Error> {
+        let sql = format!(
+            "SELECT s.name, c.name, c.hidden FROM sqlite_schema s, pragma_table_xinfo(CASE WHEN s.rootpage > 0 THEN s.name END) c \
+             WHERE s.type = 'table' AND {chosen} ORDER BY s.rowid, c.cid"
+        );
+        let mut columns: HashMap<String, Vec<Column>> = HashMap::new();
+        for row in texts(self.session, &sql)? {
+            columns.entry(row[0].clone()).or_default().push(Column {
+                quoted_name: quoted(&row[1]),
+                is_generated: row[2] != "0",
+            });
+        }
+        Ok(columns)
+    }
+
+    fn dump_rows(&mut self, table: &str, columns: &[Column], is_utf8: bool) -> Result<(), Error> {
+        let stored = columns.iter().filter(|column| !column.is_generated);
+        let stored = Vec::from_iter(stored.map(|column| column.quoted_name.as_str()));
         let list = if stored.len() == columns.len() {
             String::new()
         } else {

@@ -8,14 +8,14 @@
 
 use std::error::Error;
 
-use dq_client::{Session, Value};
-use dq_vfs::{ColumnRef, Step};
+use dq_client::Session;
+use dq_vfs::Step;
 use indicatif::ProgressBar;
 
 use super::{Options, hint};
 use crate::Result;
 use crate::sql::format::strings;
-use crate::sql::insert_batch::{Batch, Cell};
+use crate::sql::insert_batch::Batch;
 use crate::sql::literal::{literal, quoted};
 use crate::sql::{STATEMENT_BYTES_MAX, write_lock};
 use crate::sqlite_file::{Counts, Kind, SqliteFile, Table};
@@ -187,8 +187,8 @@ impl Loader<'_> {
             if size > *STATEMENT_BYTES_MAX {
                 bail!("row {count} has {size} bytes, more than a request can hold");
             }
-            let row = (0..columns.len()).map(|index| cell(rows.column(index)));
-            batch.add(self.target, row.collect(), size)?;
+            let row = (0..columns.len()).map(|index| rows.column(index));
+            batch.add(self.target, row, size)?;
             self.sent(size)?;
         }
         batch.send(self.target)?;
@@ -212,15 +212,4 @@ impl Loader<'_> {
 /// Returns the error message for a table.
 fn table_error(table: &Table, error: &(dyn Error + 'static)) -> String {
     format!("table {}: {error}{}", table.name, hint(error))
-}
-
-/// A value of the file.
-fn cell(value: ColumnRef<'_>) -> Cell {
-    match value {
-        ColumnRef::Null => Value::Null.into(),
-        ColumnRef::Integer(number) => Value::Integer(number).into(),
-        ColumnRef::Float(number) => Value::Real(number).into(),
-        ColumnRef::Blob(bytes) => Value::Blob(bytes.to_vec()).into(),
-        ColumnRef::Text(text) => Cell::text(text),
-    }
 }

@@ -1,8 +1,10 @@
 //! Multi-row INSERTs, several in each request, which save round trips when loading data.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 
-use dq_client::{Session, Value};
+use dq_client::{Parameter, Session, ValueRef};
+use dq_vfs::ColumnRef;
 
 /// Maximum parameters per statement. C dqlite before 1.14 accepts at most 255.
 const PARAMS_MAX: usize = 250;
@@ -27,8 +29,17 @@ pub(crate) struct Batch {
 
 struct Insert {
     sql: String,
-    values: Vec<Value>,
+    values: Vec<Stored>,
+    /// The bytes of all texts and blobs, which saves an allocation for each.
+    data: Vec<u8>,
     bytes: usize,
+}
+
+/// A parameter's value. Ranges refer to [`Insert::data`].
+enum Stored {
+    Inline(ValueRef<'static>),
+    Text(Range<usize>),
+    Blob(Range<usize>),
 }
 
 impl Batch {
@@ -44,10 +55,10 @@ impl Batch {
     }
 
     /// Adds a row of this many bytes, first sending the buffered rows if they are enough.
-    pub(crate) fn add(
+    pub(crate) fn add<'v>(
         &mut self,
         target: &mut Session,
-        row: Vec<Cell>,
+        row: impl ExactSizeIterator<Item = ColumnRef<'v>>,
         bytes: usize,
     ) -> dq_client::Result<()> {
         let has_room = |last: &Insert| {
@@ -60,6 +71,7 @@ impl Batch {
             self.inserts.push_back(Insert {
                 sql: self.head.clone(),
                 values: Vec::with_capacity(PARAMS_MAX),
+                data: Vec::new(),
                 bytes: 0,
             });
         }
@@ -68,10 +80,9 @@ impl Batch {
         last.bytes += bytes;
         last.sql
             .push_str(if last.values.is_empty() { "(" } else { ",(" });
-        for (index, Cell { placeholder, value }) in row.into_iter().enumerate() {
+        for (index, value) in row.enumerate() {
             last.sql.push_str(if index > 0 { "," } else { "" });
-            last.sql.push_str(placeholder);
-            last.values.push(value);
+            last.push(value);
         }
         last.sql.push(')');
         Ok(())
@@ -80,7 +91,7 @@ impl Batch {
     /// Sends the buffered rows. Those of the INSERTs that succeed leave the buffer.
     pub(crate) fn send(&mut self, target: &mut Session) -> dq_client::Result<()> {
         if self.sends_several && self.inserts.len() > 1 {
-            let all = Vec::from_iter(self.inserts.iter().map(|it| (&*it.sql, &*it.values)));
+            let all = Vec::from_iter(self.inserts.iter().map(|it| (&*it.sql, it.parameters())));
             match target.execute_each_with(&all)? {
                 Some((count, error)) => {
                     (0..count).for_each(|_| self.forget_first());
@@ -90,7 +101,7 @@ impl Batch {
             }
         }
         while let Some(first) = self.inserts.front() {
-            target.execute(&first.sql, &first.values)?;
+            target.execute(&first.sql, first.parameters())?;
             self.forget_first();
         }
         Ok(())
@@ -115,7 +126,8 @@ impl Batch {
         // With ON CONFLICT FAIL, the rows before it are in the table.
         let kept: i64 = target.query_one("SELECT changes()", ()).ok()?;
         target.execute("SAVEPOINT \".row\"", ()).ok()?;
-        let rows = placeholders.split("),(").zip(failed.values.chunks(columns));
+        let parameters = failed.parameters();
+        let rows = placeholders.split("),(").zip(parameters.chunks(columns));
         let mut rows = rows.enumerate().skip(usize::try_from(kept).unwrap_or(0));
         let refused = rows.find(|(_, (placeholders, values))| {
             let sql = format!("{}({placeholders})", self.head);
@@ -127,37 +139,43 @@ impl Batch {
     }
 }
 
-/// A value, and the SQL expression for its parameter.
-pub(crate) struct Cell {
-    placeholder: &'static str,
-    value: Value,
-}
-
-impl Cell {
-    pub(crate) fn text(text: &[u8]) -> Cell {
-        match std::str::from_utf8(text) {
-            Ok(text) if memchr::memchr(0, text.as_bytes()).is_none() => {
-                Value::Text(text.to_owned()).into()
-            }
-            // Text in the wire protocol ends at the first NUL, whereas SQLite's may contain NULs.
-            Ok(text) if !text.contains(char::MAX) => Cell {
-                placeholder: "replace(?,char(1114111),char(0))",
-                value: Value::Text(text.replace('\0', &char::MAX.to_string())),
+impl Insert {
+    /// Appends a value, and the SQL expression for its parameter.
+    fn push(&mut self, value: ColumnRef<'_>) {
+        let (placeholder, stored) = match value {
+            ColumnRef::Null => ("?", Stored::Inline(ValueRef::Null)),
+            ColumnRef::Integer(number) => ("?", Stored::Inline(ValueRef::Integer(number))),
+            ColumnRef::Float(number) => ("?", Stored::Inline(ValueRef::Float(number))),
+            ColumnRef::Blob(bytes) => ("?", Stored::Blob(self.store(bytes))),
+            ColumnRef::Text(bytes) => match std::str::from_utf8(bytes) {
+                Ok(_) if memchr::memchr(0, bytes).is_none() => {
+                    ("?", Stored::Text(self.store(bytes)))
+                }
+                // Text in the wire protocol ends at the first NUL, whereas SQLite's may contain NULs.
+                Ok(text) if !text.contains(char::MAX) => {
+                    let text = text.replace('\0', &char::MAX.to_string());
+                    let stored = Stored::Text(self.store(text.as_bytes()));
+                    ("replace(?,char(1114111),char(0))", stored)
+                }
+                // The cast would give different text in a UTF-16 database, but there all text is valid and never gets here.
+                _ => ("CAST(? AS TEXT)", Stored::Blob(self.store(bytes))),
             },
-            // The cast would give different text in a UTF-16 database, but there all text is valid and never gets here.
-            _ => Cell {
-                placeholder: "CAST(? AS TEXT)",
-                value: Value::Blob(text.to_vec()),
-            },
-        }
+        };
+        self.sql.push_str(placeholder);
+        self.values.push(stored);
     }
-}
 
-impl From<Value> for Cell {
-    fn from(value: Value) -> Cell {
-        Cell {
-            placeholder: "?",
-            value,
-        }
+    fn store(&mut self, bytes: &[u8]) -> Range<usize> {
+        self.data.extend_from_slice(bytes);
+        self.data.len() - bytes.len()..self.data.len()
+    }
+
+    fn parameters(&self) -> Vec<Parameter<'_>> {
+        let values = self.values.iter().map(|stored| match stored {
+            Stored::Inline(value) => *value,
+            Stored::Text(range) => ValueRef::Text(&self.data[range.clone()]),
+            Stored::Blob(range) => ValueRef::Blob(&self.data[range.clone()]),
+        });
+        values.map(Parameter::Borrowed).collect()
     }
 }

@@ -11,13 +11,14 @@ use std::fs::File;
 use std::io::Write;
 use std::path::Path;
 
-use dq_client::{ErrorKind, Session, Value};
+use dq_client::{ErrorKind, Session};
+use dq_vfs::ColumnRef;
 use encoding_rs::Encoding;
 
 use self::reader::{Failure, Format, OTHER_SEPARATORS, Reader, Row};
 use super::commands::wrong;
 use super::{Shell, ShellError, complain};
-use crate::sql::insert_batch::{Batch, Cell};
+use crate::sql::insert_batch::Batch;
 use crate::sql::literal::{literal, quoted};
 use crate::sql::{STATEMENT_BYTES_MAX, decode};
 
@@ -179,10 +180,9 @@ impl<W: Write> Shell<'_, W> {
         while more {
             separator_check.add(&row, import);
             if !row.is_blank() || columns.names.len() == 1 {
-                let cells = columns.fit(&row, import);
-                let cells =
-                    cells.map_err(|misfit| separator_check.refusal(import).unwrap_or(misfit))?;
-                sender.add(&row, cells)?;
+                let fits = columns.check(&row, import);
+                fits.map_err(|misfit| separator_check.refusal(import).unwrap_or(misfit))?;
+                sender.add(&row)?;
             }
             if row.has_no_values() {
                 first_empty = if empty == 0 { row.line } else { first_empty };
@@ -239,7 +239,11 @@ impl<W: Write> Shell<'_, W> {
 }
 
 impl Inserter<'_> {
-    fn add(&mut self, row: &Row, cells: Vec<Cell>) -> Result<(), ImportError> {
+    /// Adds a row, with NULL for the values that it lacks.
+    fn add(&mut self, row: &Row) -> Result<(), ImportError> {
+        let mut values = row.values();
+        let cells =
+            (0..self.columns).map(|_| values.next().map_or(ColumnRef::Null, ColumnRef::Text));
         let added = self.batch.add(self.session, cells, row.size());
         added.map_err(|error| self.with_line(error))?;
         self.lines.push_back(row.line);
@@ -415,16 +419,14 @@ fn other_separator(row: &Row, import: Import) -> Option<(u8, usize)> {
 }
 
 impl Columns {
-    /// Returns the cells of a row, one for each column.
-    fn fit(&self, row: &Row, import: Import) -> Result<Vec<Cell>, ImportError> {
+    /// Refuses a row with too many values, or too few.
+    fn check(&self, row: &Row, import: Import) -> Result<(), ImportError> {
         let count = self.names.len();
         let is_long = row.values().skip(count).any(|value| !value.is_empty());
         if is_long || (row.len() < count && !import.fill) {
             return Err(self.misfit(row, import));
         }
-        let mut cells: Vec<Cell> = row.values().take(count).map(Cell::text).collect();
-        cells.resize_with(count, || Value::Null.into());
-        Ok(cells)
+        Ok(())
     }
 
     fn misfit(&self, row: &Row, import: Import) -> ImportError {
