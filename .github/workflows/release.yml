@@ -8,6 +8,9 @@ permissions:
   contents: read
 
 jobs:
+  test:
+    uses: ./.github/workflows/test.yml
+
   build:
     strategy:
       matrix:
@@ -29,12 +32,11 @@ jobs:
           scripts/demo /opt/dq-*/bin/dq-server
       - uses: actions/upload-artifact@v4
         with:
-          name: ${{ matrix.runner }}
+          name: dist-${{ matrix.runner }}
           path: target/dist/*
 
   # Each architecture builds its own image, since emulation would take hours.
   image:
-    needs: build
     strategy:
       matrix:
         include:
@@ -42,9 +44,6 @@ jobs:
           - {runner: ubuntu-24.04-arm, architecture: arm64}
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 60
-    permissions:
-      contents: read
-      packages: write
     steps:
       - uses: actions/checkout@v4
       - run: docker build -t dq --label "org.opencontainers.image.source=$GITHUB_SERVER_URL/$GITHUB_REPOSITORY" -f scripts/package/Containerfile .
@@ -53,17 +52,15 @@ jobs:
           docker run --detach --name dq -e DQ_ADDRESS=127.0.0.1:9000 dq
           docker exec dq dq-server status --server 127.0.0.1:9000 --wait 60
           docker exec dq dq-server health
-      - name: Push the image
-        run: |
-          image=ghcr.io/${GITHUB_REPOSITORY,,}:${GITHUB_REF_NAME#v}-${{ matrix.architecture }}
-          docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<<"$TOKEN"
-          docker tag dq "$image"
-          docker push "$image"
-        env:
-          TOKEN: ${{ github.token }}
+      - run: docker save dq --output ${{ matrix.architecture }}.tar
+      - uses: actions/upload-artifact@v4
+        with:
+          name: image-${{ matrix.architecture }}
+          path: ${{ matrix.architecture }}.tar
 
-  chart:
-    needs: image
+  # Only the two jobs below may publish, and both wait for all of the above.
+  registry:
+    needs: [test, build, image]
     runs-on: ubuntu-24.04
     timeout-minutes: 10
     permissions:
@@ -72,10 +69,20 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - uses: azure/setup-helm@v4
-      - name: Give both images one tag, and push the chart that names it
+      - uses: actions/download-artifact@v4
+        with:
+          pattern: image-*
+          merge-multiple: true
+          path: ${{ runner.temp }}
+      - name: Push both images under one tag, and the chart that names it
         run: |
           image=ghcr.io/${GITHUB_REPOSITORY,,} version=${GITHUB_REF_NAME#v}
           docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<<"$TOKEN"
+          for architecture in amd64 arm64; do
+            docker load --input "$RUNNER_TEMP/$architecture.tar"
+            docker tag dq "$image:$version-$architecture"
+            docker push "$image:$version-$architecture"
+          done
           docker buildx imagetools create --tag "$image:$version" "$image:$version"-{amd64,arm64}
           helm registry login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<<"$TOKEN"
           scripts/publish-chart "$image" "oci://ghcr.io/${GITHUB_REPOSITORY_OWNER,,}/charts"
@@ -83,13 +90,14 @@ jobs:
           TOKEN: ${{ github.token }}
 
   publish:
-    needs: build
+    needs: [test, build, image]
     runs-on: ubuntu-24.04
     permissions:
       contents: write
     steps:
       - uses: actions/download-artifact@v4
         with:
+          pattern: dist-*
           merge-multiple: true
       - name: Create a draft release
         run: gh release create "$GITHUB_REF_NAME" --repo "$GITHUB_REPOSITORY" --draft --verify-tag --notes "See CHANGELOG.md." ./*

@@ -4,6 +4,8 @@ on:
   push:
     branches: [main]
   pull_request:
+  # A release runs these tests first.
+  workflow_call:
 
 permissions:
   contents: read
