@@ -81,6 +81,34 @@
 //! }
 //! ```
 //!
+//! # Tests with a paused clock
+//!
+//! The async API works under `#[tokio::test(start_paused = true)]`. Nodes and dq's timeouts run on real time, and so does SQL's `date('now')`.
+//! While a task waits for a call, the paused clock stands still, or follows real time if the call takes more than a second. It jumps to your
+//! next timer as usual once no call is in progress. This does not cover sqlx, whose pool has timers of its own.
+//!
+//! If another task is already waiting on a watch, the clock can jump before that node has applied your write. So call `catch_up_async` on the watching node after the write.
+//!
+//! # What a node asks of its process
+//!
+//! - **Threads.** A node has about eight threads of its own, and starts more for long statements, reads, dialling and snapshots. Each reserves
+//!   8 MiB of address space for its stack. They end with the node, some of them up to a second later.
+//! - **tokio.** The async API needs a runtime with timers and I/O enabled. It borrows the blocking pool to connect, to send more than 16 KiB,
+//!   to receive a large result or an error, and for `migrate` and `call`. A statement, batch or `BEGIN` that waits for the write lock holds no
+//!   thread, except a batch under a leader that runs C dqlite.
+//! - **Descriptors.** If your service uses up the process's file descriptors, the node's writes stall. Raise the limit, as with systemd's
+//!   `LimitNOFILE`, and cap your connections below it. Allow 64 for the node, and five for each busy database. A stopped node keeps none. But
+//!   once pages have spilled from memory, their file and the thread that watches it stay, since all nodes of the process share them.
+//! - **Signals.** Once the node maps a file, it keeps a handler for `SIGBUS` in front of yours, and passes on the faults outside its own files. It handles
+//!   no other signal, and raises no `SIGPIPE`. Its threads inherit the signal mask of the thread that starts it, which must not block `SIGBUS`.
+//! - **System calls.** systemd's `SystemCallFilter=@system-service` covers them all. If you also deny `@resources`, add the line
+//!   `SystemCallFilter=setpriority` after that one. The node lowers the priority of slow statements, so without the line, **systemd kills the
+//!   service under load**, long after its start. `ProcSubset=pid` works.
+//! - **`fork`.** Daemonise before you start the node. A child has none of its threads, so calls that need them fail with `ErrorKind::Closed`.
+//!   Dropping the node there leaves it running in the parent. Starting other programs is safe, and so is changing the working directory.
+//! - **The logger** runs on the node's threads, including its event loop, so it must not block for long or panic. **It must not call the database**,
+//!   which would wait for that very thread: send the records through a channel to a task that stores them. A panic ends the node, and `eprintln!` panics on a broken pipe.
+//!
 //! # Where to look
 //!
 //! | To | Use |

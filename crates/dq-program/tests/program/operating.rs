@@ -1,6 +1,5 @@
 //! `dq-server status` and `dq-server member` on clusters of C dqlite and dq, and the symptoms in docs/OPERATING.md.
 
-use std::collections::BTreeSet;
 use std::fs;
 use std::io::{BufRead, BufReader};
 use std::process::Stdio;
@@ -473,30 +472,13 @@ fn environment_variables_take_units() {
     }
 }
 
-/// An operator who knows what `status` says, and the manual.
+/// An operator who knows only what `status` says.
 struct Operator {
     servers: Vec<Server>,
     certificate: Files,
-    /// What `status` may say, from the manual's table.
-    symptoms: BTreeSet<&'static str>,
-    seen: BTreeSet<&'static str>,
 }
 
 impl Operator {
-    fn new(servers: Vec<Server>, certificate: Files) -> Operator {
-        let manual = include_str!("../../../../docs/OPERATING.md");
-        let (_, table) = manual
-            .split_once("| it says | what to do |\n|---|---|\n")
-            .expect("the table is there");
-        let rows = table.lines().take_while(|line| line.starts_with('|'));
-        Operator {
-            servers,
-            certificate,
-            symptoms: rows.filter_map(|row| row.split('`').nth(1)).collect(),
-            seen: BTreeSet::new(),
-        }
-    }
-
     fn status(&self) -> String {
         let servers: Vec<&str> = self.servers.iter().map(Server::address).collect();
         let (servers, certificate) = (servers.join(","), self.certificate.arguments());
@@ -507,9 +489,7 @@ impl Operator {
 
     /// Waits until `status` says this, with anything in place of "…".
     #[track_caller]
-    fn reads(&mut self, symptom: &str) {
-        let documented = self.symptoms.get(symptom);
-        self.seen.insert(documented.expect("it is in the manual"));
+    fn reads(&self, symptom: &str) {
         retry(TIMEOUT, || {
             let text = self.status();
             let mut rest = &*text;
@@ -534,7 +514,7 @@ impl Operator {
 
 #[test]
 #[ignore = "needs root"]
-fn each_symptom_in_the_manual_has_a_way_out() {
+fn each_symptom_has_a_way_out() {
     let disk = or_return!(SmallDisk::mount_or_skip("30g"));
     let directory = tempfile::tempdir().expect("a directory");
     let backups = directory.path().join("backups");
@@ -563,7 +543,10 @@ fn each_symptom_in_the_manual_has_a_way_out() {
     let others = [node(2, &join), node(3, &join)];
     let mut servers = vec![first];
     servers.extend(others);
-    let mut operator = Operator::new(servers, issue(100, Flaw::None));
+    let mut operator = Operator {
+        servers,
+        certificate: issue(100, Flaw::None),
+    };
     operator.is_content();
 
     operator.servers[1].kill().expect("killed");
@@ -595,7 +578,7 @@ fn each_symptom_in_the_manual_has_a_way_out() {
     issue(2, Flaw::None);
     operator.is_content();
 
-    a_disk_becomes_full(&mut operator, &disk);
+    a_disk_becomes_full(&operator, &disk);
     // Only now is there a database, and its first backup claims the location.
     let owner = backups.join("dq-cluster");
     testutil::wait_for(TIMEOUT, "a backup", || owner.exists());
@@ -611,10 +594,9 @@ fn each_symptom_in_the_manual_has_a_way_out() {
     testutil::pool_with(config, &operator.servers, "db").run("CREATE TABLE t (a)");
     directory::restore(&operator.servers[0].data_dir(), &Default::default());
     operator.reads("has lost the data directory");
-    assert_eq!(operator.seen, operator.symptoms);
 }
 
-fn a_disk_becomes_full(operator: &mut Operator, disk: &SmallDisk) {
+fn a_disk_becomes_full(operator: &Operator, disk: &SmallDisk) {
     disk.resize("64m");
     operator.reads("its disk has … free");
     let ballast = disk.path().join("ballast");

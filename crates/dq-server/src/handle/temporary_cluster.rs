@@ -30,6 +30,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(2);
 ///
 /// Nodes are numbered from 0. The methods block, but need no runtime, so you can call them in async tests too.
 ///
+/// - **Other sizes and settings.** `TemporaryCluster::start_with(1, |index, builder| builder.busy_timeout(limit))` takes the number of nodes, and
+///   configures each one. They get the roles of a deployment, so three of five nodes vote.
+/// - **Many tests at once.** An idle cluster takes 9 MiB of `TMPDIR` and about 40 descriptors, and connections take more. A limit of 1,024 allows for
+///   about a dozen tests. On a machine with more cores, raise `ulimit -n` or lower `--test-threads`.
+///
 /// ```
 /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// let cluster = dq_server::TemporaryCluster::start()?;
