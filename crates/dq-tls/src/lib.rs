@@ -73,7 +73,7 @@ pub use trust::Trust;
 /// Returns the cryptography that rustls uses.
 #[allow(
     deprecated,
-    reason = "it has no post-quantum key exchange, as docs/SECURITY.md says"
+    reason = "it has no post-quantum key exchange, as SECURITY.md says"
 )]
 fn provider() -> rustls::crypto::CryptoProvider {
     rustls::crypto::CryptoProvider {

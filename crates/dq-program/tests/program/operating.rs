@@ -1,4 +1,4 @@
-//! `dq-server status` and `dq-server member` on clusters of C dqlite and dq, and the symptoms in docs/OPERATING.md.
+//! `dq-server status` and `dq-server member` on clusters of C dqlite and dq, and the way out of each symptom.
 
 use std::fs;
 use std::io::{BufRead, BufReader};
