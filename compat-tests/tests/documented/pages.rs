@@ -29,7 +29,7 @@ pub(crate) fn pages() -> BTreeMap<PathBuf, String> {
         for entry in fs::read_dir(directory).expect("it can be listed") {
             let path = entry.expect("it can be read").path();
             let name = path.file_name().unwrap_or_default().to_string_lossy();
-            let is_source = !name.starts_with('.') && name != "target";
+            let is_source = !name.starts_with('.') && name != "target" && name != "node_modules";
             if path.is_dir() && is_source {
                 directories.push(path);
             } else if name.ends_with(".md") {

@@ -86,8 +86,10 @@ impl Ca {
 
     /// Like [`Ca::single`], with three voters.
     fn three(&self) -> Vec<Server> {
-        let mut servers = vec![self.single(&[])];
-        let join = ["--join", servers[0].address()];
+        // Without this option, a node refuses SLOW_STATEMENTS whatever the client's rights.
+        let slow = "--slow-statement-ms=60000";
+        let mut servers = vec![self.single(&[slow])];
+        let join = ["--join", servers[0].address(), slow];
         let others = [2, 3].map(|id| start(Kind::Dq, self.options(id).with(&join)));
         servers.extend(others);
         let cluster = self.cluster("admin", &servers[0]);
