@@ -8,9 +8,6 @@ use dq_client::internals::pages::{LockOwner, PageClient, PageSession, Unconfirme
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Up to this size, the pages that a commit replaces may stay pinned until its transaction ends.
-const SMALL_COMMIT_PAGES: usize = 64;
-
 /// The source of a process that reaches the nodes over the network.
 pub struct Session {
     reader: PageSession,
@@ -174,18 +171,11 @@ impl Source for Session {
         page_count: u32,
         pages: &dyn CommitPages,
     ) -> Result<VersionId, Error> {
-        // Without a new pin, an open cursor would keep every page that its own connection replaces. But most transactions end
-        // with their first commit, and would only have to give that pin up again.
-        let keeps_pin = !self.is_pinned_by_writer
-            && self.behind.is_none()
-            && !self.reader.is_local()
-            && pages.count() <= SMALL_COMMIT_PAGES;
-        let committed = if keeps_pin {
-            self.writer.commit(base, page_count, pages)
-        } else {
-            self.writer.commit_and_pin(base, page_count, pages)
-        };
-        let version = committed.map_err(convert)?;
+        let version = self
+            .writer
+            .commit_and_pin(base, page_count, pages)
+            .map_err(convert)?;
+        // An open cursor would otherwise keep every page that its own connection replaces.
         if self.writer.pinned() == Some(version) {
             self.reader.release();
             (self.is_pinned_by_writer, self.behind) = (true, None);

@@ -1,15 +1,16 @@
 //! Small commits, between which a mount keeps its connection's WAL.
 
-use std::fs;
+use std::fs::{self, File};
 
 use dq_blackbox::program::{Run, sqlite3};
 use dq_blackbox::rng::Rng;
-use dq_blackbox::servers::{Kind, Options};
-use dq_blackbox::testutil::{self, Sql};
+use dq_blackbox::servers::{Kind, Options, skip};
+use dq_blackbox::testutil::{self, Sql, TIMEOUT};
+use dq_blackbox::{directory, needs};
 use dq_wire::pages::message_type::{COMMIT, LOCK, NOTIFY, PIN};
 
 use super::relay::Relay;
-use super::{Machine, in_both_modes};
+use super::{Machine, Running, in_both_modes};
 
 #[test]
 #[ignore = "needs sqlite3 and FUSE"]
@@ -24,18 +25,63 @@ fn commit_makes_at_most_three_requests() {
         Machine::new(mode, [&server])
             .exec(&[], &["sqlite3", "db/app.db", &script])
             .succeeds();
-        let kinds = relay.kinds.lock().expect("not poisoned").clone();
-        // Keepalives and the list of databases are sent by the clock, so they may come between any two commits.
+        let mut kinds = relay.kinds.lock().expect("not poisoned").clone();
+        // Nothing waits for these, since they have no response.
+        kinds.retain(|kind| *kind != NOTIFY);
+        // The list of databases is fetched by the clock, so that may come between any two commits.
         let mut commits = Vec::from_iter(kinds.split_inclusive(|kind| *kind == COMMIT));
         commits.sort_by_key(|messages| messages.len());
         let usual: &[u8] = if mode == "--mount" {
-            &[NOTIFY, PIN, LOCK, COMMIT]
+            &[PIN, LOCK, COMMIT]
         } else {
-            &[NOTIFY, LOCK, COMMIT]
+            &[LOCK, COMMIT]
         };
-        assert_eq!(commits[50].len(), usual.len(), "{mode}: {:?}", commits[50]);
-        assert!(commits[50].iter().all(|kind| usual.contains(kind)));
+        assert_eq!(commits[50], usual, "{mode}");
     });
+}
+
+/// A node that starts from a snapshot knows only the latest version, so a commit has to move the cursor's pin there.
+#[test]
+#[ignore = "needs FUSE and python3"]
+fn cursor_survives_its_own_commit_and_a_restart_from_a_snapshot() {
+    needs!("python3");
+    if File::options().write(true).open("/dev/fuse").is_err() {
+        return skip("exec --mount needs /dev/fuse");
+    }
+    let mut server = testutil::single(&["--snapshot-threshold=16"]);
+    let (app, other) = (
+        testutil::pool([&server], "app.db"),
+        testutil::pool([&server], "other"),
+    );
+    app.run("CREATE TABLE log (text)");
+    app.run("CREATE TABLE t AS WITH s(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM s LIMIT 2000) SELECT randomblob(1000) FROM s");
+    let script = "import sqlite3
+db = sqlite3.connect('db/app.db', isolation_level=None)
+rows = db.execute('SELECT * FROM t')
+db.execute('INSERT INTO log VALUES (1)')
+print('committed')
+input()
+print('rows:', len(rows.fetchall()))";
+    let machine = Machine::new("--mount", [&server]);
+    let mut running = Running::start(machine.exec(&[], &["python3", "-uc", script]));
+    running.expect("committed");
+
+    other.run("CREATE TABLE t (a)");
+    let earlier = directory::snapshots(&server.data_dir());
+    testutil::retry(TIMEOUT, || {
+        other.run("INSERT INTO t VALUES (randomblob(100000))");
+        let is_new = |name: &&String| !earlier.contains(name);
+        // The first one may have been begun before the commit.
+        let count = directory::snapshots(&server.data_dir())
+            .iter()
+            .filter(is_new)
+            .count();
+        (count >= 2).then_some(()).ok_or("too few snapshots")
+    });
+    server.stop().expect("stopped");
+    testutil::lead_again(&mut server);
+    running.send("");
+    assert_eq!(running.expect("rows: "), "2000");
 }
 
 /// Runs of commits are longer than the kept WAL, and end with anything that has to empty it.
