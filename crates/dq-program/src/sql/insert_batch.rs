@@ -65,7 +65,8 @@ impl Batch {
             last.values.len() + row.len() <= PARAMS_MAX && last.bytes + bytes <= INSERT_BYTES
         };
         if !self.inserts.back().is_some_and(has_room) {
-            if self.bytes + 16 * self.values >= REQUEST_BYTES {
+            // A large row may fit only in a request of its own.
+            if self.bytes + bytes + 16 * self.values >= REQUEST_BYTES {
                 self.send(target)?;
             }
             self.inserts.push_back(Insert {
@@ -105,6 +106,14 @@ impl Batch {
             self.forget_first();
         }
         Ok(())
+    }
+
+    /// Like [`Batch::send`], but keeps the last INSERT, which may not be full.
+    pub(crate) fn send_full(&mut self, target: &mut Session) -> dq_client::Result<()> {
+        let last = self.inserts.pop_back();
+        let sent = self.send(target);
+        self.inserts.extend(last);
+        sent
     }
 
     fn forget_first(&mut self) {

@@ -181,23 +181,25 @@ impl<W: Write> Shell<'_, W> {
             separator_check.add(&row, import);
             if !row.is_blank() || columns.names.len() == 1 {
                 let fits = columns.check(&row, import);
-                fits.map_err(|misfit| separator_check.refusal(import).unwrap_or(misfit))?;
+                let fits = fits.map_err(|misfit| separator_check.refusal(import).unwrap_or(misfit));
+                fits.map_err(|misfit| sender.earliest(misfit))?;
                 sender.add(&row)?;
             }
             if row.has_no_values() {
                 first_empty = if empty == 0 { row.line } else { first_empty };
                 empty += 1;
             }
-            more = next(rows, &mut row)?;
+            more = next(rows, &mut row).map_err(|refusal| sender.earliest(refusal))?;
         }
         if empty > 0 {
             let text =
                 format!("{empty} rows without values are imported too, from line {first_empty} on");
             complain(table, &text);
         }
-        separator_check
-            .refusal(import)
-            .map_or_else(|| sender.finish(), Err)
+        match separator_check.refusal(import) {
+            Some(refusal) => Err(sender.earliest(refusal)),
+            None => sender.finish(),
+        }
     }
 
     /// Creates a table with the column names in this row, and returns them quoted.
@@ -254,6 +256,12 @@ impl Inserter<'_> {
     fn forget_sent_lines(&mut self) {
         let sent = self.lines.len() - self.batch.values() / self.columns;
         self.lines.drain(..sent);
+    }
+
+    /// Returns the error of a row that is far earlier in the file than this fault, or else the fault.
+    fn earliest(&mut self, fault: ImportError) -> ImportError {
+        let sent = self.batch.send_full(self.session);
+        sent.map_or_else(|error| self.with_line(error), |()| fault)
     }
 
     fn finish(&mut self) -> Result<(), ImportError> {

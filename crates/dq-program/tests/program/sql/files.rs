@@ -373,3 +373,36 @@ fn failed_import_keeps_the_transaction_or_reports_its_loss() {
     assert_contains!(said, "nothing was imported; the transaction is lost");
     assert_eq!(rows, "2\n");
 }
+
+/// Imports this text into the table `t` of a node with these options, and returns the exit status and the errors.
+fn import_into_keyed_table(options: &[&str], text: &str) -> (i32, String) {
+    let server = testutil::single(options);
+    let dir = tempfile::tempdir().expect("a directory");
+    let file = dir.path().join("t.csv");
+    fs::write(&file, text).expect("written");
+    let script = format!(
+        "CREATE TABLE t (id INTEGER PRIMARY KEY, text);\n.import '{}' t\n",
+        file.display()
+    );
+    let (status, _, errors) = run(&mut shell(&server, "app"), &script);
+    (status, errors)
+}
+
+#[test]
+fn row_near_the_limit_of_a_request_is_imported_after_small_ones() {
+    let row = |id, size| format!("{id},{}\n", "x".repeat(size));
+    let text = String::from_iter((1..=200).map(|id| row(id, 1000))) + &row(201, 8_250_000);
+    let outcome = import_into_keyed_table(&["--client-memory-mib=8"], &text);
+    assert_eq!(outcome, (0, String::new()));
+}
+
+#[test]
+fn refused_row_is_reported_before_a_much_later_fault_of_the_file() {
+    let rows = (1..3000).map(|line| format!("{},x\n", if line == 100 { 1 } else { line }));
+    let rows = String::from_iter(rows);
+    for fault in ["3000,x,extra\n", "3000,\"never closed\n"] {
+        let (status, errors) = import_into_keyed_table(&[], &format!("{rows}{fault}"));
+        assert_eq!(status, 1);
+        assert_contains!(errors, "line 100: UNIQUE constraint failed");
+    }
+}
