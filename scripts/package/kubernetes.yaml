@@ -93,7 +93,7 @@ spec:
             matchLabels: {app.kubernetes.io/name: "dq"}
       containers:
         - name: dq
-          image: "registry.example/dq:0.10.0"
+          image: "registry.example/dq:0.11.0"
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
