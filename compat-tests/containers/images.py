@@ -10,6 +10,7 @@ import os
 import re
 import shutil
 import subprocess
+from itertools import product
 from pathlib import Path
 
 from machines import CONTROL, PROGRAMS, REPOSITORY, TARGET, WORK, wait_for
@@ -18,6 +19,10 @@ from page import listing, paste
 REGISTRY = "registry.example"
 PAUSE = f"{REGISTRY}/pause:1"
 PREVIOUS = f"{REGISTRY}/dq:previous"
+
+# The examples, and the suffix of the programs that go into each tag of their images.
+EXAMPLES = ("notes", "sqlx-notes")
+RELEASES = {"previous": "-previous", "current": ""}
 
 CARGO = """#!/bin/sh
 mkdir -p target/release
@@ -43,7 +48,8 @@ def collect_programs() -> None:
     programs = {name: built / name for name in ("libdq_sqlite.so", "notes")}
     programs["writer"] = built / "examples/writer"
     programs["dq-server"] = Path(os.environ.get("DQ_BINARY", built / "dq-server"))
-    programs["dq-server-previous"] = Path(os.environ["DQ_PREVIOUS_RELEASE"], "dq-server")
+    programs["sqlx-notes"] = TARGET / "drivers/debug/sqlx-notes"
+    programs |= {f"{name}-previous": Path(os.environ["DQ_PREVIOUS_RELEASE"], name) for name in ("dq-server", *EXAMPLES)}
     PROGRAMS.mkdir()
     for name, path in programs.items():
         subprocess.run(["strip", "-o", PROGRAMS / name, path], check=True)
@@ -77,11 +83,21 @@ def import_image(root: Path, name: str, *settings: str) -> None:
     CONTROL.run(f"tar -C {root} -c . | podman import --quiet {changes} - {name}")
 
 
+def import_release(image: str, program: str, suffix: str) -> None:
+    """Makes an image that runs one release's program, and has its dq-server."""
+    files = {name: PROGRAMS / f"{name}{suffix}" for name in (program, "dq-server")}
+    root = root_with(f"{program}{suffix}", [], list(files.values()))
+    (root / "usr/bin").mkdir(parents=True)
+    for name, file in files.items():
+        shutil.copy(file, root / "usr/bin" / name)
+    import_image(root, image, "USER 65532", f'ENTRYPOINT ["/usr/bin/{program}"]')
+
+
 def create_stand_ins() -> None:
     ours = list(PROGRAMS.iterdir())
     builder, runtime = re.findall(r"^FROM (\S+)", (REPOSITORY / "scripts/package/Containerfile").read_text(), re.MULTILINE)
     root = root_with("builder", ["sh", "cp", "install", "mkdir", "strip"], [])
-    shutil.copytree(PROGRAMS, root / "built", ignore=shutil.ignore_patterns("writer", "*-previous"))
+    shutil.copytree(PROGRAMS, root / "built", ignore=shutil.ignore_patterns("writer", "sqlx-notes", "*-previous"))
     add_script(root / "bin/cargo", CARGO)
     import_image(root, builder)
     import_image(root_with("runtime", [], ours), runtime, "USER 65532")
@@ -90,10 +106,9 @@ def create_stand_ins() -> None:
     coredns = TARGET / "kubernetes/bin/coredns"
     import_image(root_with("pause", ["catatonit"], [*ours, coredns]), PAUSE, 'ENTRYPOINT ["/bin/catatonit", "-P"]')
 
-    root = root_with("previous", [], ours)
-    (root / "usr/bin").mkdir(parents=True)
-    shutil.copy(PROGRAMS / "dq-server-previous", root / "usr/bin/dq-server")
-    import_image(root, PREVIOUS, "USER 65532", 'ENTRYPOINT ["/usr/bin/dq-server"]')
+    import_release(PREVIOUS, "dq-server", RELEASES["previous"])
+    for example, (tag, suffix) in product(EXAMPLES, RELEASES.items()):
+        import_release(f"{REGISTRY}/{example}:{tag}", example, suffix)
 
     root = root_with("wiki", ["sh", "sleep", "wc"], ours)
     (root / "var/lib/wiki").mkdir(parents=True)
@@ -120,5 +135,6 @@ def build(directory: Path) -> None:
     step = listing("Run an application on a volume", "dockerfile")
     CONTROL.write("/run/wiki/Containerfile", f"FROM localhost/plain-wiki\n{step}")
     CONTROL.run(f"podman build -t {REGISTRY}/wiki /run/wiki")
-    for image in (PAUSE, PREVIOUS, f"{REGISTRY}/wiki"):
+    examples = [f"{REGISTRY}/{example}:{tag}" for example, tag in product(EXAMPLES, RELEASES)]
+    for image in (PAUSE, PREVIOUS, f"{REGISTRY}/wiki", *examples):
         CONTROL.run(f"podman push {image}")

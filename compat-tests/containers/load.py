@@ -38,6 +38,7 @@ class Load:
         Otherwise the writers have what is in the Secret of the name `secret`, if there is one.
         """
         self.box, self.ways, self.pod = box, ways, f"load-{secrets.token_hex(2)}"
+        self.acknowledged: list[str] = []
         self.release = "notes" if "service" in ways else "dq"
         if self.release == "dq":
             create = "CREATE TABLE IF NOT EXISTS note (text TEXT); SELECT 1"
@@ -77,16 +78,23 @@ class Load:
 
         return {way: succeeds(way) for way in self.ways}
 
+    def check_stored(self, event: str) -> None:
+        """Compares the writes that the last check has seen with the database. The pod may have stopped since."""
+        # The sqlx example stores a request's whole body.
+        notes = "SELECT iif(json_valid(text), text ->> 'text', text) FROM note"
+        stored = Counter(wait_for("the notes can be read", lambda: self.box.sql(notes, self.release)))
+        doubled = [note for note, count in stored.items() if count > 1]
+        assert not doubled, f"{event}: stored more than once: {doubled}"
+        missing = [note for note in self.acknowledged if note not in stored]
+        assert not missing, f"{event}: acknowledged, but not stored: {missing}"
+
     def check(self, event: str, may_fail: bool = False) -> float:
         """Compares all writes with the database, and returns the longest pause since the last check, in seconds."""
         all_writes = self._wait_for_success()
-        stored = Counter(wait_for("the notes can be read", lambda: self.box.sql("SELECT text FROM note", self.release)))
-        doubled = [note for note, count in stored.items() if count > 1]
-        assert not doubled, f"{event}: stored more than once: {doubled}"
+        self.acknowledged = [write.note for writes in all_writes.values() for write in writes if write.outcome == "ok"]
+        self.check_stored(event)
         pauses, reports = [], []
         for way, writes in all_writes.items():
-            missing = [write.note for write in writes if write.outcome == "ok" and write.note not in stored]
-            assert not missing, f"{event}: acknowledged, but not stored: {missing}"
             recent, self.checked[way] = writes[self.checked[way] :], len(writes) - 1
             failed = [write for write in recent if write.outcome != "ok"]
             assert may_fail or not failed, f"{event}: {len(failed)} writes have failed, first {failed[0]}"

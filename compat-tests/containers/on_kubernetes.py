@@ -3,21 +3,17 @@
 import contextlib
 import json
 import sqlite3
-import subprocess
 import time
 
 import kubernetes
 import page
 from images import PREVIOUS, REGISTRY
 from load import Load
-from machines import CONTROL, HERE, REPOSITORY, WORKERS, wait_for
+from machines import CONTROL, HERE, WORKERS, wait_for
 from sandbox import Sandbox
 
 # In seconds. A failover that waited for DNS would take many times as long.
 LONGEST_PAUSE = 2
-
-# The commit of 0.10.0, whose chart has no secret.
-PLAIN_CHART = "3c42df0685b1815a335f751c52f27a0b6a0a9dd2:scripts/package/chart"
 
 
 def assert_replaced(before: dict[str, tuple[str, int]], after: dict[str, tuple[str, int]]) -> None:
@@ -275,12 +271,8 @@ def upgrade(box: Sandbox) -> None:
     replace_all_pods("this release")
 
 
-def closing(box: Sandbox) -> None:
-    """A release of 0.10.0's chart gets a secret under load, and then another one."""
-
-    def upgrade_with(values: str, event: str) -> None:
-        box.run(f"helm upgrade dq scripts/package/chart --set {values} --wait; kubectl rollout status statefulset/dq")
-        load.check(event)
+def rotation(box: Sandbox) -> None:
+    """A release gets another secret under load."""
 
     def store(name: str, files: str) -> None:
         create = f"kubectl create secret generic {name} --from-file secret=/dev/stdin --dry-run=client -o yaml"
@@ -291,19 +283,13 @@ def closing(box: Sandbox) -> None:
         ask = f"dq-server status --secret-file {file} --server {{}}:9000 2>&1 || true"
         return sum("a different secret" in box.run(ask.format(pod["status"]["podIP"])) for pod in box.pods().values())
 
-    subprocess.run(["git", "archive", "--prefix=dq/", "-o", box.directory / "plain.tgz", PLAIN_CHART], cwd=REPOSITORY, check=True)
-    repository, tag = PREVIOUS.split(":")
-    box.run(f"tar xf plain.tgz; helm install dq ./dq --set image.repository={repository},image.tag={tag} --wait")
+    box.run("helm install dq scripts/package/chart --wait")
     box.members()
-    load = Load(box, secret=None)
-    upgrade_with("insecure=true", "the upgrade")
-    load.stop()
     load = Load(box)
-    upgrade_with("insecure=false", "closing the cluster")
-
     box.run("umask 077; dq-server secret new; kubectl get secret dq-secret -o jsonpath={.data.secret} | base64 -d >old")
     store("own", "old")
-    upgrade_with("secretName=own", "the move to a Secret of one's own")
+    box.run("helm upgrade dq scripts/package/chart --set secretName=own --wait; kubectl rollout status statefulset/dq")
+    load.check("the move to a Secret of one's own")
     before = box.incarnations()
     assert refusing("new") == 3
     store("own", "new old")

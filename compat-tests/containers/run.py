@@ -27,6 +27,7 @@ import machines
 import on_kubernetes
 import on_podman
 import page
+import upgrade_steps
 from sandbox import Sandbox
 
 Scenario = Callable[[Sandbox], None]
@@ -34,7 +35,10 @@ Scenario = Callable[[Sandbox], None]
 # These mostly wait, so three run at a time. The longest come first.
 SIDE_BY_SIDE: list[Scenario] = [
     on_kubernetes.drill,
-    on_kubernetes.closing,
+    upgrade_steps.steps_for_servers,
+    upgrade_steps.steps_for_notes,
+    upgrade_steps.steps_for_sqlx_notes,
+    on_kubernetes.rotation,
     on_kubernetes.upgrade,
     on_kubernetes.embedded,
     on_kubernetes.scaling,

@@ -3,11 +3,15 @@
 import contextlib
 import json
 import secrets
+import subprocess
 from typing import NamedTuple
 
 import kubernetes
 import page
-from machines import CONTROL, WORK, Failure, wait_for
+from machines import CONTROL, REPOSITORY, WORK, Failure, wait_for
+
+# The commit of 0.10.0, whose chart has no secret.
+PREVIOUS_CHART = "3c42df0685b1815a335f751c52f27a0b6a0a9dd2:scripts/package/chart"
 
 
 class Member(NamedTuple):
@@ -29,6 +33,13 @@ class Sandbox:
 
     def paste(self, heading: str, number: int = 0, **values: str) -> str:
         return page.paste(heading, number, self.directory, **values)
+
+    def previous_chart(self) -> str:
+        """Unpacks the chart of the previous release, and returns its path."""
+        archive = self.directory / "previous.tgz"
+        subprocess.run(["git", "archive", "--prefix=previous/", "-o", archive, PREVIOUS_CHART], cwd=REPOSITORY, check=True)
+        self.run(f"tar xf {archive.name}")
+        return "./previous"
 
     def say(self, text: str) -> None:
         print(f"     {self.scenario}: {text}", flush=True)
