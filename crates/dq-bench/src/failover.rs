@@ -148,17 +148,28 @@ impl Subject {
     }
 }
 
-/// Returns the version of the C library: that of Debian's package, as 1.11.1 calls itself 1.10.0, or else the number
-/// that a node prints when it starts.
-pub(crate) fn c_version() -> io::Result<String> {
+/// Returns the version of the C library that applications load. It is that of Debian's package, as 1.11.1 calls itself 1.10.0.
+pub(crate) fn installed_c_version() -> io::Result<String> {
     let mut query = Command::new("dpkg-query");
     query.args(["-Wf", "${source:Upstream-Version}", "libdqlite0"]);
-    if std::env::var_os("DQLITE_LIB").is_none()
-        && let Ok(output) = query.output()
-        && !output.stdout.is_empty()
-    {
-        return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
+    match query.output() {
+        Ok(output) if !output.stdout.is_empty() => {
+            Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+        }
+        _ => stated_c_version(),
     }
+}
+
+/// Returns the version of the C library that `c-node` loads.
+pub(crate) fn c_version() -> io::Result<String> {
+    match std::env::var_os("DQLITE_LIB") {
+        Some(_) => stated_c_version(),
+        None => installed_c_version(),
+    }
+}
+
+/// Returns the version that a node prints when it starts.
+fn stated_c_version() -> io::Result<String> {
     let log = Server::start_single(Kind::C)?.log();
     let number = || {
         log.split_once("(version ")?
@@ -191,7 +202,10 @@ pub(crate) fn run(options: &Options) -> io::Result<()> {
 fn compare_libraries(options: &Options) -> io::Result<()> {
     let program = cluster::build(&options.dir)?;
     let dq = cluster::library(&options.dir, None)?;
-    let names = ["dq".to_owned(), format!("C dqlite {}", c_version()?)];
+    let names = [
+        "dq".to_owned(),
+        format!("C dqlite {}", installed_c_version()?),
+    ];
     let rounds = options.rounds;
     let libraries = names.iter().zip([Some(dq.as_path()), None]);
     let seen = rounds.run(libraries, |(name, library)| {

@@ -110,13 +110,14 @@ pub(crate) fn measure(options: &Compare, nodes: u64) -> io::Result<Table> {
 }
 
 /// Returns the description of the table's measurement.
-pub(crate) fn caption(options: &Compare, nodes: u64) -> String {
-    format!(
-        "{nodes} node{}, medians of {} of {} s. Latencies are in milliseconds.",
+pub(crate) fn caption(options: &Compare, nodes: u64) -> io::Result<String> {
+    Ok(format!(
+        "{nodes} node{}, medians of {} of {} s. Latencies are in milliseconds. C is C dqlite {}.",
         if nodes == 1 { "" } else { "s" },
         options.rounds,
         duration(options).as_secs_f64(),
-    )
+        crate::failover::c_version()?,
+    ))
 }
 
 fn workloads(options: &Compare, nodes: u64) -> Vec<Workload> {

@@ -170,7 +170,7 @@ fn compare(options: &Compare) -> io::Result<()> {
     }
     for &nodes in &options.nodes {
         let values = load::measure(options, nodes.max(1))?;
-        let text = values.markdown(&load::caption(options, nodes.max(1)));
+        let text = values.markdown(&load::caption(options, nodes.max(1))?);
         options.output.publish(&plural(nodes.max(1)), &text)?;
         options
             .output

@@ -31,7 +31,7 @@ pub(super) fn compare(
     dq: &Path,
     slow_sync: &SlowSync,
 ) -> io::Result<(String, String)> {
-    let (version, c_version) = (cluster::version()?, failover::c_version()?);
+    let (version, c_version) = (cluster::version()?, failover::installed_c_version()?);
     let library = |dir, settings| Library { dir, settings };
     let subjects = [
         ("dq", library(Some(dq), &[LEASE])),
