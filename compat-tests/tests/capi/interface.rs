@@ -263,7 +263,7 @@ fn cowsql_program_serves_clients_and_logs() {
 
 #[test]
 fn documented_example_serves_clients() {
-    let manual = include_str!("../../../docs/CLIENTS.md");
+    let manual = include_str!("../../../crates/dq-capi/README.md");
     let (_, rest) = manual.split_once("```c\n").expect("it is there");
     let (text, _) = rest.split_once("```\n").expect("it ends");
     let scratch = tempfile::tempdir().expect("a directory");

@@ -102,10 +102,10 @@ const BENCHMARKS: &[Step] = &[
     documented("scripts/bench app")
         .after("--rounds 1 --duration 0.1")
         .prints(TABLE),
-    documented("scripts/bench overhead")
+    aside("scripts/bench overhead")
         .after("--rounds 1 --duration 0.1")
         .prints(TABLE),
-    documented("scripts/bench streams").after("--rounds 1").prints(TABLE),
+    aside("scripts/bench streams").after("--rounds 1").prints(TABLE),
     documented("scripts/bench everyday").after("--rounds 1 --rows 20").prints(TABLE),
     documented("scripts/bench memory")
         .after("--sizes 0.1 --duration 0.1")
@@ -116,13 +116,13 @@ const BENCHMARKS: &[Step] = &[
     documented("scripts/bench network")
         .after("--rounds 1 --duration 0.1")
         .prints(TABLE),
-    documented("scripts/bench amplification")
+    aside("scripts/bench amplification")
         .after("--stores dq --writes 100 --objects 10")
         .prints(TABLE),
-    documented("scripts/bench volume")
+    aside("scripts/bench volume")
         .after("--rounds 1 --duration 0.05 --database 1 --large 1 --small 10 --sizes 1")
         .prints(TABLE),
-    documented("scripts/bench tls").after("--rounds 1 --duration 0.1").prints(TABLE),
+    aside("scripts/bench tls").after("--rounds 1 --duration 0.1").prints(TABLE),
     documented("scripts/bench peers")
         .after("--rounds 1 --duration 0.1")
         .prints(TABLE),

@@ -6,7 +6,7 @@ use dq_blackbox::program::Run;
 use dq_blackbox::{assert_contains, needs, or_return, testutil};
 
 use crate::go::Go;
-use crate::pages::{CLIENTS, README, program, section};
+use crate::pages::{CLIENTS, README, program};
 use crate::shares;
 use crate::site::Site;
 
@@ -77,7 +77,7 @@ fn rust_program(site: &Site) {
     command.succeeds_with("from Rust");
 }
 
-/// Runs the program in Go with Debian's packages: through the proxy, directly with the dial function, and with the recipes.
+/// Runs the program in Go with Debian's packages: through the proxy, directly, and with the recipes.
 fn go_programs(site: &Site) {
     let go = or_return!(Go::find());
     let run = |texts: &[&str]| {
@@ -86,12 +86,8 @@ fn go_programs(site: &Site) {
     };
     let main = program(CLIENTS, "go");
     assert_contains!(run(&[main]), "from Go");
-    let direct = main
-        .replace(":9010", ":9001")
-        .replace("New(store)", "New(store, driver.WithDialFunc(dial))");
-    assert_contains!(direct, ":9001", "(dial)");
-    let dial = program(section(CLIENTS, "Connect without a proxy"), "go");
-    assert_contains!(run(&[&direct, dial]), "from Go, from Go");
+    let direct = main.replace(":9010", ":9001");
+    assert_contains!(run(&[&direct]), "from Go, from Go");
 
     let numbered = "UPDATE note SET text = ?2 WHERE id = ?1";
     assert_contains!(CLIENTS, numbered);

@@ -27,6 +27,7 @@ fn follow(steps: &[Step]) {
     let _turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
     let machine = or_return!(Machine::boot());
     let crate_readme = include_str!("../../../crates/dq-server/README.md");
+    let library_readme = include_str!("../../../crates/dq-capi/README.md");
     let programs = [
         ("NODE_IN_RUST", program(crate_readme, "rust")),
         ("RUSQLITE_IN_RUST", program(README, "rust")),
@@ -34,7 +35,7 @@ fn follow(steps: &[Step]) {
         ("CLUSTER_IN_RUST", program(EMBEDDING, "rust")),
         ("CLIENT_IN_RUST", program(CLIENTS, "rust")),
         ("CLIENT_IN_PYTHON", program(CLIENTS, "python")),
-        ("NODE_IN_C", program(CLIENTS, "c")),
+        ("NODE_IN_C", program(library_readme, "c")),
     ];
     for step in steps {
         step.run(machine.shell(step.is_online).envs(programs));
@@ -236,7 +237,7 @@ const LIBRARY: &[Step] = &[
     documented("apt install ./libdqlite0-dq_*.deb").before("cd target/dist; yes |"),
     aside("dpkg -S /usr/lib/*/libdqlite.so.0").prints("libdqlite0-dq:"),
     aside("apt install -y ./target/dist/libdqlite-dev-dq_*.deb"),
-    documented("pkg-config --cflags --libs dqlite")
+    aside("pkg-config --cflags --libs dqlite")
         .before(r#"printf %s "$NODE_IN_C" | gcc -o /opt/node -x c - $("#)
         .after(")"),
     aside("mkdir -p /tmp/dq-c; echo | /opt/node").prints("serving"),

@@ -74,9 +74,12 @@ fn sources() -> String {
 }
 
 #[test]
-fn the_messages_of_the_reference_are_in_the_source() {
+fn the_explained_messages_are_in_the_source() {
     let sources = sources();
-    let messages = section(REFERENCE, "Messages");
+    let messages = section(
+        include_str!("../../../proto-spec/operations.md"),
+        "Messages",
+    );
     let rows = messages.lines().filter(|line| line.starts_with("| `"));
     let mut count = 0;
     for row in rows {

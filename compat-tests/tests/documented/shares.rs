@@ -84,25 +84,21 @@ fn the_manual_has_no_program_without_a_test() {
     let found = others.flat_map(|text| languages(text));
     let mut found: Vec<&str> = found.filter(|language| *language != "text").collect();
     found.sort_unstable();
-    // `installing` runs C, Python and both in Rust; `first_steps` Go and Python; `operating` the request of JavaScript.
+    // `installing` runs Python and both in Rust; `first_steps` Go and Python; `operating` the request of JavaScript.
     // `migrations` runs the recipe for Alembic, and `scripts/test containers` the Dockerfile and the YAML.
     // dq-sqlite runs the README's program and the set-up of the guide to drivers, and finds the guide's middleware in the example.
-    // The tests in `rust-drivers` run that guide's failover test.
     // `installing` builds the README's program with the dependencies in TOML.
     // `backups` compares the block of its page with a doctest.
     assert_eq!(
         found,
         [
-            "c",
             "dockerfile",
-            "go",
             "go",
             "go",
             "js",
             "python",
             "python",
             "python",
-            "rust",
             "rust",
             "rust",
             "rust",

@@ -14,6 +14,13 @@
 //! # }
 //! ```
 //!
+//! - An invalid setting makes `start` fail. A store that is missing, full or unreachable never stops the service. It shows in `status`, and
+//!   in the log under the target `dq_backup`. Messages name the server's options, such as `--backup-every` for [`BackupBuilder::every`].
+//! - Keep the handle. Dropping it ends the backups, and the node reports that as a failure.
+//! - S3 uses the process's default rustls provider, and makes *ring* the default if there is none. If your service installs its own, do that
+//!   before `start`.
+//! - To replace `dq-server backup --follow`, give the service the same location and settings, and stop that process. The backup there is continued.
+//!
 //! | Feature | Adds |
 //! |---|---|
 //! | `s3` | Locations of the form `s3://BUCKET/PREFIX` |

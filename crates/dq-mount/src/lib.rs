@@ -21,6 +21,12 @@
 //!
 //! `docs/SQLITE-API.md` has the main ones. In addition:
 //!
+//! - A full disk, a missing right and a failed read stay ordinary errors. After those, a driver can miss the error of a statement with
+//!   `RETURNING`, as on a file. JDBC loses track of its transaction after any error, so a program that uses it is ended instead of
+//!   storing that connection's next commit.
+//! - Without root, only the user who runs `exec` can enter the directory.
+//! - `VACUUM INTO` a file in the directory is refused, and so is reading a database in a subdirectory.
+//! - Without a usual extension in its name, simultaneous opens of a new database can fail.
 //! - Writers take turns. The busy timeout only runs while the queue stands still, so a writer can wait longer than that.
 //!   A read straight after "database is locked" can wait for up to 1 s.
 //! - `SQLITE_OPEN_NOFOLLOW` is refused, and so is a transaction that writes to several databases with journal files.

@@ -54,6 +54,79 @@ use crate::reader::{CancelOnDrop, Changes, Reader, RowStream, Watch, is_too_long
 /// # }
 /// ```
 ///
+/// # Rows as structs
+///
+/// The derive needs `dq_client` in scope, so import `self` too. Fields are matched to columns by name. A missing column is an error, even for an `Option`, unless the field has `#[dq(default)]`.
+/// `Json<T>` stores any serde type as JSON text, and needs the `serde_json` feature.
+///
+/// ```rust
+/// use dq_server::Database;
+/// use dq_server::dq_client::{self, FromRow, Json, Result};
+///
+/// #[derive(FromRow)]
+/// struct Customer {
+///     #[dq(rename = "owner")]
+///     name: String,
+///     accounts: Json<Vec<i64>>,
+///     #[dq(default)]
+///     remark: Option<String>,
+/// }
+///
+/// async fn customers(db: &Database, names: &[&str]) -> Result<Vec<Customer>> {
+///     // `json_each` turns one parameter into a list for IN.
+///     let sql = "SELECT owner, json_group_array(id) AS accounts FROM account
+///                WHERE owner IN (SELECT value FROM json_each(?)) GROUP BY owner";
+///     db.read().query(sql, (Json(names),)).await
+/// }
+/// ```
+///
+/// # Failed writes
+///
+/// ```rust
+/// use dq_server::Database;
+/// use dq_server::dq_client::Outcome;
+///
+/// /// Returns the message to show to the user.
+/// async fn withdraw(db: &Database, id: i64, amount: i64) -> String {
+///     let sql = "UPDATE account SET balance = balance - ? WHERE id = ?";
+///     match db.execute(sql, (amount, id)).await {
+///         Ok(_) => "Done.".to_owned(),
+///         Err(error) => match error.outcome() {
+///             Outcome::Done => "Done.".to_owned(),
+///             Outcome::NotDone => format!("Nothing was withdrawn: {error}"),
+///             Outcome::Unknown => "Check your balance before you try again.".to_owned(),
+///         },
+///     }
+/// }
+/// ```
+///
+/// By default, a call gets ten attempts, and a locked database is retried for at most 5 s. A write waits longer for a statement that is still running, such as that of a migration: after 54 s, which is nine tenths of
+/// `request_timeout`, it fails as `Busy` and `NotDone`, and the error names that statement. A failed `execute` of several statements is `Unknown` in any case, so prefer a batch.
+/// A write waits up to 30 s for a connection to the leader (`acquire_timeout`).
+///
+/// # Snapshots and streams
+///
+/// ```rust
+/// use std::io::Write;
+///
+/// use dq_server::Database;
+/// use dq_server::dq_client::Result;
+///
+/// /// Writes a report whose total agrees with its rows.
+/// async fn report(db: &Database, out: &mut impl Write) -> Result<()> {
+///     let snapshot = db.read().snapshot().await?;
+///     let total: i64 = snapshot.query_one("SELECT coalesce(sum(balance), 0) FROM account", ()).await?;
+///     writeln!(out, "total: {total}")?;
+///
+///     let mut rows = snapshot.stream::<(i64, i64)>("SELECT id, balance FROM account", ());
+///     while let Some(row) = rows.next().await {
+///         let (id, balance) = row?;
+///         writeln!(out, "{id}: {balance}")?;
+///     }
+///     Ok(())
+/// }
+/// ```
+///
 /// # Read levels
 ///
 /// A read can trade freshness for speed:

@@ -89,6 +89,32 @@
 //!
 //! If another task is already waiting on a watch, the clock can jump before that node has applied your write. So call `catch_up_async` on the watching node after the write.
 //!
+//! # Deployment
+//!
+//! Take the addresses from your configuration, and answer a readiness probe within a timeout:
+//!
+//! ```rust
+//! use std::error::Error;
+//! use std::path::Path;
+//! use std::time::Duration;
+//!
+//! use dq_server::{BindAddr, Node};
+//!
+//! async fn start(dir: &Path, address: &str, bind: &str, peers: &str) -> Result<Node, Box<dyn Error>> {
+//!     let builder = Node::builder(dir).address(address).bind(BindAddr::parse(bind)?);
+//!     Ok(builder.peers(peers.split(',')).start_async().await?)
+//! }
+//!
+//! async fn is_ready(node: &Node) -> bool {
+//!     matches!(tokio::time::timeout(Duration::from_secs(1), node.ready()).await, Ok(Ok(())))
+//! }
+//! ```
+//!
+//! # Sharing SQLite
+//!
+//! Cargo links a single copy of SQLite, so the node shares it with rusqlite, sqlx or Diesel in the same program. dq accepts `libsqlite3-sys` 0.30.1 to 0.41.
+//! Start the node before you open a connection of your own. Otherwise it cannot limit the memory of running statements.
+//!
 //! # What a node asks of its process
 //!
 //! - **Threads.** A node has about eight threads of its own, and starts more for long statements, reads, dialling and snapshots. Each reserves

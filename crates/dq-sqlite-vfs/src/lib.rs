@@ -60,6 +60,7 @@
 //! | Extended code | Meaning |
 //! |---|---|
 //! | 5, from the extension's `COMMIT` | The transaction has lost its lock, and nothing was stored. Roll back and run it again. Repeating only the `COMMIT` gives 10250. |
+//! | 9, from a write through JDBC | An earlier error has ended the transaction, and the program has not rolled it back yet. |
 //! | 517, inside `BEGIN` | The version that the transaction reads is outdated or gone. Roll back and run it again. |
 //! | 15, inside `BEGIN` | No leader was found in time, and the statement was not run. SQLite's message is "locking protocol". |
 //! | 10250 | Not done, for one of those reasons: outside `BEGIN`, from a write on a connection that has used `ATTACH`, a temporary table or `ALTER TABLE … RENAME`, or from a `COMMIT` with the crate `dq-sqlite`. It is safe to run the transaction again. |

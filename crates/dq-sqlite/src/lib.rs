@@ -30,6 +30,15 @@
 //!
 //! A statement with `RETURNING` has to run in a transaction: see [`Options::strict_returning`]. Every failed commit is also
 //! logged as an error, through the `log` crate.
+//!
+//! After a failed commit or a full disk, SQLite ends the transaction by itself. The driver's own `ROLLBACK` would then fail, which leaves some
+//! drivers believing for good that they are inside a transaction. So dq makes that `ROLLBACK` succeed. It uses the connection's trace
+//! callback for this, and SQLite allows only one, so your own is no longer called on that connection. `ROLLBACK TO` succeeds too, but the outer
+//! transaction has lost its first half, so its `COMMIT` or `RELEASE` fails.
+//!
+//! A database that does not exist opens as an empty one, whatever the flags. If the working directory has a file such as `notes.db`, the import
+//! was probably forgotten, so opening the empty database `notes` fails with code 14. So does a URI parameter with an invalid value.
+//! Do not call `dq_server::use_sqlite_exclusively`, which turns URIs off.
 
 mod ahead;
 mod import;

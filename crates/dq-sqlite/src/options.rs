@@ -78,7 +78,11 @@ impl Options {
     /// existed, and its `COMMIT` fails, normally with [`NOT_DONE`](crate::NOT_DONE). SQLite allows no such error for a transaction
     /// that only reads and has the lock because of [`Options::immediate`], so run those on a read-only connection.
     ///
-    /// A connection with attached databases always commits alone.
+    /// Inside a transaction, read through that transaction's own connection. A read through another connection of the driver is correct, but
+    /// has to wait for the pending commits. A read through `Node::reader` or another process misses them, so writing its result back can undo an update.
+    /// Reads without the lock never see a pending commit, unless their connection still has a query open that began under the lock.
+    ///
+    /// A group has at most one transaction of each connection, so a pool of one writer gains nothing. A connection with attached databases always commits alone.
     pub fn group_commit(mut self, on: bool) -> Options {
         self.has_group_commit = on;
         self
@@ -102,7 +106,8 @@ impl Options {
     ///
     /// It limits each wait: for a read to be confirmed, for a leader, and for a commit. The time for which another writer
     /// holds the lock counts towards the connection's busy timeout instead. A commit that runs out of time can fail with
-    /// [`OUTCOME_UNKNOWN`](crate::OUTCOME_UNKNOWN), so allow a few seconds for a failover.
+    /// [`OUTCOME_UNKNOWN`](crate::OUTCOME_UNKNOWN), so allow a few seconds for a failover. A commit gets half a second more for each megabyte.
+    /// An interrupt does not end these waits.
     pub fn timeout(mut self, timeout: Duration) -> Options {
         // `Duration::MAX` cannot be added to a time.
         self.timeout = timeout.min(Duration::from_secs(u32::MAX.into()));

@@ -53,6 +53,10 @@ tls:
   caSecretName: ""
   certManager:
     # An issuer that signs for this cluster only, such as {name: dq-ca, kind: Issuer}. Its Secrets must include ca.crt.
+    # Anyone with a server certificate from it can act as a node. Client certificates need `dq` as their first DNS name, and only
+    # the usage `client auth`. A CA that is itself a Certificate gets a new key at each renewal, which locks out every older
+    # certificate: give it `duration: 87600h` and `rotationPolicy: Never`, or set `caSecretName` to a bundle with both CAs. Set
+    # that for an intermediate issuer too, since cert-manager would make the nodes trust its root.
     issuerRef: {}
 
 # Setting either `url` or `claimName` turns on continuous backups.
@@ -75,7 +79,7 @@ backup:
   encryptTo: []
 
 # Makes `helm install` load the new cluster from the location under `backup`, and take that location over. An upgrade
-# ignores this, and a repeat by Argo CD changes nothing.
+# ignores this, and a repeat by Argo CD changes nothing. Helm waits for a dependency's restore only with --wait --wait-for-jobs.
 restore:
   enabled: false
   # Another location, which is only read: s3://BUCKET/PREFIX, or CLAIM or CLAIM/DIRECTORY for a volume claim.
@@ -93,7 +97,7 @@ http:
   # The rest is for dq's servers only.
   # Accept SQL from clients that have neither a certificate nor a password. It needs `insecure`.
   anonymousSql: false
-  # A Secret with the file for --http-auth, under the key users.json.
+  # A Secret with the file for --http-auth, under the key users.json. Browsers need it, and an Ingress in front.
   usersSecretName: ""
   # Accept them over plain HTTP too, as from an Ingress that ends TLS. It has no effect with `tls`.
   passwordsWithoutTls: false

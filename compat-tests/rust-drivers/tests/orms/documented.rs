@@ -1,3 +1,7 @@
+//! How a service on sqlx tests a failover. docs/DRIVERS.md points here.
+//!
+//! Each node gets a VFS whose name has its address, so that no other running test has the same name. A node that restarts is registered again.
+
 use dq_server::{Node, TemporaryCluster};
 use sqlx::SqlitePool;
 

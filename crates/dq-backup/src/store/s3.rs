@@ -1,4 +1,4 @@
-//! A store in S3 or a compatible service. docs/BACKUPS.md lists the operations that it needs.
+//! A store in S3 or a compatible service. proto-spec/backup.md lists the operations that it needs.
 
 mod failure;
 mod settings;

@@ -1,4 +1,4 @@
-//! Much data, or many databases, cost what docs/REFERENCE.md says, on every node.
+//! Much data, or many databases, cost what proto-spec/resources.md says, on every node.
 //!
 //! `DQ_GROWTH_MIB` sets the size of the large database, and `--memory` is a tenth of it. `scripts/soak large` runs it with
 //! gigabytes.

@@ -30,7 +30,7 @@ const SORTED_MAX: u64 = 1 << 18;
 const SORT_MIB: u64 = 32;
 
 /// Ordinary memory of a node besides its share for pages, MiB: that of a node that leads in a new term and sorts, as
-/// in docs/REFERENCE.md. It grows by 0.6 % of the data.
+/// in proto-spec/resources.md. It grows by 0.6 % of the data.
 const OTHER_MIB: u64 = 3 * 64;
 
 /// The share for pages, MiB.

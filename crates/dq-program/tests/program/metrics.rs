@@ -94,11 +94,11 @@ fn metrics_track_node_activity() {
         server.address()
     );
     assert_eq!(after[&member], 1.0);
-    // The names listed in docs/REFERENCE.md, and no others.
-    let documented = include_str!("../../../../docs/REFERENCE.md");
+    // The names listed in proto-spec/metrics.md, and no others.
+    let documented = include_str!("../../../../proto-spec/metrics.md");
     let documented: BTreeSet<&str> = documented
         .split('`')
-        .take_while(|text| !text.contains("### Metrics of a volume"))
+        .take_while(|text| !text.contains("## Metrics of a volume"))
         .filter(|word| word.starts_with("dq_") && !word.contains([':', '=', '(']))
         .map(|word| word.split('{').next().expect("a name"))
         .collect();

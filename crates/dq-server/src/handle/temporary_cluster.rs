@@ -30,6 +30,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(2);
 ///
 /// Nodes are numbered from 0. The methods block, but need no runtime, so you can call them in async tests too.
 ///
+/// - **Handles belong to one node.** Those of a killed node fail with `ErrorKind::Closed`, even after `restart`.
+/// - **To find lost writes**, run an instance of your service on each node, and keep calling all three while you kill the leader. Then check
+///   that every write that the service has acknowledged is stored.
 /// - **Other sizes and settings.** `TemporaryCluster::start_with(1, |index, builder| builder.busy_timeout(limit))` takes the number of nodes, and
 ///   configures each one. They get the roles of a deployment, so three of five nodes vote.
 /// - **Many tests at once.** An idle cluster takes 9 MiB of `TMPDIR` and about 40 descriptors, and connections take more. A limit of 1,024 allows for
@@ -196,6 +199,30 @@ impl TemporaryCluster {
     ///
     /// As in a real partition, packets are lost without any notice, and calls fail when their timeouts or those of TCP run out. It needs no
     /// privileges. Cutting a node off again changes nothing.
+    ///
+    /// ```rust
+    /// use std::time::Duration;
+    ///
+    /// use dq_server::TemporaryCluster;
+    /// use dq_server::dq_client::{ErrorKind, Result};
+    ///
+    /// #[tokio::test]
+    /// async fn node_that_is_cut_off_serves_no_stale_rows() -> Result<()> {
+    ///     let cluster = TemporaryCluster::start().expect("it starts");
+    ///     let (alone, other) = (cluster.node(0)?.database("bank")?, cluster.node(1)?.database("bank")?);
+    ///
+    ///     cluster.cut_off(0)?;
+    ///     other.execute("CREATE TABLE note AS SELECT 'new' AS text", ()).await?;
+    ///     let impatient = alone.read().timeout(Duration::from_secs(1));
+    ///     let refused = impatient.query::<String>("SELECT text FROM note", ()).await;
+    ///     assert_eq!(refused.unwrap_err().kind(), ErrorKind::NoLeader);
+    ///
+    ///     cluster.heal(0)?;
+    ///     cluster.node(0)?.ready().await?;
+    ///     assert_eq!(alone.read().query::<String>("SELECT text FROM note", ()).await?, ["new"]);
+    ///     Ok(())
+    /// }
+    /// ```
     ///
     /// # Errors
     /// `Closed` if there is no such node. `Unsupported` on systems other than Linux.

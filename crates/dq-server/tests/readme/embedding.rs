@@ -4,27 +4,21 @@ use dq_server::{Database, Node};
 
 use crate::with_documented_values;
 
+const ACCOUNT_TABLE: &str = include_str!("migrations/0001_account.sql");
+const PAYMENT_TABLE: &str = include_str!("migrations/0002_payment.sql");
+
 /// The code blocks of the guide, in order.
-const EXAMPLES: [&str; 20] = [
+const EXAMPLES: [&str; 11] = [
     include_str!("guide/cluster.rs"),
-    include_str!("migrations/0001_account.sql"),
-    include_str!("migrations/0002_payment.sql"),
+    ACCOUNT_TABLE,
     include_str!("guide/migrations.rs"),
     include_str!("guide/statements.rs"),
-    include_str!("guide/structs.rs"),
     include_str!("guide/batches.rs"),
     include_str!("guide/transactions.rs"),
-    include_str!("guide/outcomes.rs"),
+    PAYMENT_TABLE,
     include_str!("guide/retries.rs"),
-    include_str!("guide/reads.rs"),
-    include_str!("guide/snapshots.rs"),
-    include_str!("guide/watches.rs"),
-    include_str!("guide/single.rs"),
     include_str!("guide/shutdown.rs"),
-    include_str!("guide/deployment.rs"),
-    include_str!("guide/tests.rs"),
     include_str!("guide/failover.rs"),
-    include_str!("guide/partition.rs"),
     include_str!("guide/profile.toml"),
 ];
 
@@ -46,6 +40,7 @@ fn api_documentation_shows_the_other_examples() {
         include_str!("../../src/lib.rs"),
         include_str!("../../src/asynchronous.rs"),
         include_str!("../../src/handle/builder.rs"),
+        include_str!("../../src/handle/temporary_cluster.rs"),
         include_str!("../../src/single/mod.rs"),
     );
     let words = |text: &str| {
@@ -55,6 +50,11 @@ fn api_documentation_shows_the_other_examples() {
     };
     let shown = words(sources);
     for example in [
+        include_str!("guide/structs.rs"),
+        include_str!("guide/outcomes.rs"),
+        include_str!("guide/snapshots.rs"),
+        include_str!("guide/deployment.rs"),
+        include_str!("guide/partition.rs"),
         include_str!("guide/reads.rs"),
         include_str!("guide/watches.rs"),
         include_str!("guide/optimistic.rs"),
@@ -85,7 +85,7 @@ impl Fixture {
     async fn with_accounts() -> Fixture {
         let fixture = Fixture::empty();
         let accounts = "INSERT INTO account VALUES (1, 'Ada', 100), (2, 'Bob', 0)";
-        for sql in [EXAMPLES[1], EXAMPLES[2], accounts] {
+        for sql in [ACCOUNT_TABLE, PAYMENT_TABLE, accounts] {
             fixture.db.execute(sql, ()).await.expect("it runs");
         }
         fixture
@@ -342,10 +342,6 @@ mod deployment {
         });
         assert_eq!(sum.await.unwrap().unwrap(), 3);
     }
-}
-
-mod tests {
-    include!("guide/tests.rs");
 }
 
 mod failover {

@@ -304,11 +304,7 @@ fn documented_example_runs() -> Result<(), Box<dyn std::error::Error>> {
     let guide = include_str!("../../../../docs/DRIVERS.md");
     let blocks = guide.split("```rust\n").skip(1);
     let blocks = Vec::from_iter(blocks.filter_map(|rest| rest.split("```").next()));
-    let [set_up, middleware, failover] = blocks.try_into().expect("three blocks");
-    assert_eq!(
-        include_str!("../../../../compat-tests/rust-drivers/tests/orms/documented.rs"),
-        failover
-    );
+    let [set_up, middleware] = blocks.try_into().expect("two blocks");
     assert_eq!(
         include_str!("documented.rs"),
         format!("{{\n{set_up}node\n}}\n")
