@@ -63,6 +63,9 @@ const OTHER: &[Way] = &[Import, ImportPipe, Restore, Http];
 /// A stream has no room for a second file.
 const WITH_JOURNAL: &[Way] = &[Import, Restore, Exec];
 
+/// These keep an index that another SQLite has computed.
+const OWN_SQLITE: &[Way] = &[Restore, Exec];
+
 const REMEDY: Result<&str, &str> = Ok("`REINDEX ");
 
 /// A command that writes the file `in`, the ways that take it, and a part of their output.
@@ -73,9 +76,11 @@ const KINDS: &[(&str, &[Way], Result<&str, &str>)] = &[
     ("gzip <../full >in", OTHER, Ok("")),
     ("crash ''; test -s in-journal; ! cmp -s in ../full", WITH_JOURNAL, Ok("")),
     ("crash 'PRAGMA journal_mode = WAL; DELETE FROM child WHERE p = 0'; test -s in-wal", WITH_JOURNAL, Ok("")),
-    ("skew '(round(net * 1.191, 2))' '(round(net * 1.19, 2))'", FILE, REMEDY),
-    ("skew '(net * 1.1900000000000002)' '(net * 1.19)'", FILE, REMEDY),
-    ("skew '(p) WHERE round(net) > 2' '(p) WHERE round(net) > 3'", FILE, REMEDY),
+    ("skew '(round(net * 1.191, 2))' '(round(net * 1.19, 2))'", OWN_SQLITE, REMEDY),
+    ("skew '(net * 1.1900000000000002)' '(net * 1.19)'", OWN_SQLITE, REMEDY),
+    ("skew '(p) WHERE round(net) > 2' '(p) WHERE round(net) > 3'", OWN_SQLITE, REMEDY),
+    ("skew '(round(net * 1.191, 2))' '(round(net * 1.19, 2))'", &[Import, ImportPipe, Http], Err("`sqlite3 FILE .dump` instead")),
+    ("skew '(round(net * 1.191, 2))' '(round(net * 1.19, 2))'; mv in skewed; dump skewed >in; rm skewed", &[Import], Ok("")),
     ("skew '(p) WHERE net > 2' '(p) WHERE net > 3'", &[Restore, Http], Err("it is corrupt")),
     ("sqlite3 in \"CREATE TABLE u (a COLLATE NOCASE UNIQUE); INSERT INTO u VALUES ('alice'), ('é')\"
       LC_ALL=C sed -i '0,/alice/s//al#ce/' in", &[Restore, Http], Err("it is corrupt")),

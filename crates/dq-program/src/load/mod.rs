@@ -62,7 +62,7 @@ pub(crate) struct Options {
     pub(crate) replace: bool,
     /// Commit after each part.
     pub(crate) in_parts: bool,
-    /// Replace tables even if an index of the file may be damaged.
+    /// Load the file even if one of its indexes differs from what the nodes compute, or is damaged.
     pub(crate) trust_indexes: bool,
     /// The command is `restore`, which a cluster admits even if its backup location belongs to another.
     pub(crate) is_restore: bool,
@@ -140,6 +140,15 @@ impl Source {
         if is_guarded && let Some(why) = self.warning() {
             bail!(
                 "nothing was replaced: {why}. If the file is sound, use `dq-server restore --replace --trust-indexes`"
+            );
+        }
+        // Rebuilding the index would spoil it for the SQLite that wrote it, and keeping it gives the nodes wrong results.
+        let differs = (self.checked.as_ref()).is_ok_and(|it| it.index_warning().is_some());
+        if differs && !options.is_restore && !options.trust_indexes {
+            bail!(
+                "nothing was loaded, because an index differs from what dq's SQLite computes, so that queries would miss rows. \
+                 For dq's clients, load the output of `sqlite3 FILE .dump` instead. If only programs with their own SQLite \
+                 will use the database, load the file with `dq-server restore --trust-indexes`"
             );
         }
         if options.in_parts && self.form != Form::Sql {

@@ -115,15 +115,13 @@ pub(super) fn adopt(
     for name in names {
         let (path, database) = (directory.join(name), format!("{}{name}", exec.prefix));
         let shown = path.display();
+        // The program goes on with the SQLite that has computed the indexes.
+        let options = Options {
+            trust_indexes: true,
+            ..Options::default()
+        };
         let counts = Source::of_file(&path)
-            .and_then(|source| {
-                restore::load(
-                    &exec.target,
-                    database.as_bytes(),
-                    &source,
-                    Options::default(),
-                )
-            })
+            .and_then(|source| restore::load(&exec.target, database.as_bytes(), &source, options))
             .map_err(|error| format!("cannot import {shown}: {error}; the file is unchanged"))?;
         let created = super::directory::create(&directory.join(ORIGINALS));
         let kept = created.and_then(|()| move_aside(&path)).map_err(|error| {
