@@ -124,12 +124,14 @@ struct Shell<'s, W> {
     timer: bool,
     /// Whether to print how many rows each statement changes.
     changes: bool,
-    /// Whether an error ends the input, if the user has said so. Otherwise it does unless the input is typed.
+    /// Whether an error ends the input, if the user has said so. Otherwise it ends a script, or what was entered at once.
     bail: Option<bool>,
     /// Whether the input outside files comes from a terminal.
     reads_terminal: bool,
     /// Whether a transaction was open when the user entered the running `.read`. A failing file leaves that one open.
     has_typed_transaction: bool,
+    /// Whether the last error has ended the input only because the user has not said `.bail off`.
+    has_stopped_unasked: bool,
     /// Set once a statement has failed.
     failed: bool,
     /// The argument of `.exit`, or 0.
@@ -264,6 +266,7 @@ impl<'s, W: Write> Shell<'s, W> {
             bail: None,
             reads_terminal: false,
             has_typed_transaction: false,
+            has_stopped_unasked: false,
             failed: false,
             exit_status: 0,
             skips_input: false,
@@ -328,6 +331,9 @@ impl<'s, W: Write> Shell<'s, W> {
                 }
             };
             if self.run_line(&mut splitter, &line, name, number)? == Next::End {
+                self.explain_stop(
+                    splitter.next().is_some() || !input.buffer().trim_ascii().is_empty(),
+                );
                 return Ok(Next::End);
             }
         }
@@ -411,6 +417,16 @@ impl<'s, W: Write> Shell<'s, W> {
         }
     }
 
+    /// Says why the rest of the input, if it has any, does not run.
+    fn explain_stop(&mut self, has_rest: bool) {
+        if std::mem::take(&mut self.has_stopped_unasked) && has_rest {
+            complain(
+                "note",
+                &"the rest was not run; `.bail off` continues after errors",
+            );
+        }
+    }
+
     /// Returns whether the current input comes from a terminal.
     fn is_typed(&self) -> bool {
         self.reads_terminal && self.depth == 0
@@ -438,8 +454,10 @@ impl<'s, W: Write> Shell<'s, W> {
                 self.output.out.flush()?;
                 complain(location, &text);
                 self.failed = true;
-                // Only the user's own `.bail on` closes the prompt.
-                self.skips_input |= stops && self.bail.is_none();
+                // At the prompt, this ends what was entered at once, such as a pasted migration. Only the user's own
+                // `.bail on` closes the prompt.
+                self.has_stopped_unasked = self.bail.is_none() && !self.skips_input;
+                self.skips_input |= self.bail.is_none();
                 // An interactive user can decide how to continue.
                 let is_stranded = self.link.is_stranded() && !self.link.announces_waits;
                 let ends = stops || self.skips_input || is_stranded;

@@ -189,8 +189,10 @@ impl<W: Write> Shell<'_, W> {
             _ => {}
         }
         let mut splitter = Splitter::default();
-        for line in text.lines() {
+        let mut lines = text.trim_end().lines();
+        while let Some(line) = lines.next() {
             if self.run_line(&mut splitter, line, "", 1)? == Next::End {
+                self.explain_stop(splitter.next().is_some() || lines.next().is_some());
                 return Ok(Next::End);
             }
             if lock(&self.link.interrupt).state == Activity::Interrupted {

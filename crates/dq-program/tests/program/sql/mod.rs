@@ -116,7 +116,8 @@ fn script_stops_at_its_first_error() {
     pool.run("CREATE TABLE t AS SELECT 7 a");
     let script = "BEGIN;\nDELETE FROM t;\nSELECT nope;\nCOMMIT;\nDROP TABLE t;\n";
     std::fs::write(dir.path().join("x.sql"), script).expect("written");
-    let said = "no such column: nope; the whole transaction is rolled back\n";
+    let said = "no such column: nope; the whole transaction is rolled back\n\
+                note: the rest was not run; `.bail off` continues after errors\n";
     for (arguments, input, want) in [
         (&[][..], script, format!("stdin:3: {said}")),
         (&[script, "DROP TABLE t"], "", format!("-c:3: {said}")),
@@ -147,7 +148,7 @@ fn script_stops_at_its_first_error() {
 
 #[test]
 #[ignore = "needs script"]
-fn error_at_the_prompt_ends_only_a_file() {
+fn error_at_the_prompt_ends_only_a_file_or_what_was_entered_at_once() {
     needs!("script");
     let (server, dir) = (single(&[]), tempfile::tempdir().expect("a directory"));
     let pool = pool([&server], "app");
@@ -172,7 +173,14 @@ fn error_at_the_prompt_ends_only_a_file() {
         .env("HOME", dir.path())
         .current_dir(&dir);
     for (typed, sum) in [
-        ("BEGIN; nope; INSERT INTO t VALUES (2); COMMIT;", 2),
+        ("BEGIN;\nnope;\nINSERT INTO t VALUES (2); COMMIT;", 2),
+        // What was pasted or entered at once stops at its error.
+        (
+            "\x1b[200~INSERT INTO t VALUES (1);\nBEGIN;\nnope;\nDELETE FROM t;\nCOMMIT;\x1b[201~\nCOMMIT;",
+            1,
+        ),
+        ("INSERT INTO t VALUES (1); nope; DELETE FROM t;", 1),
+        (".bail off\nnope; INSERT INTO t VALUES (2);", 2),
         (".read whole.sql\nINSERT INTO t VALUES (2);", 2),
         // A transaction that was typed is the user's to end.
         (
@@ -379,7 +387,7 @@ fn busy_error_ends_the_transaction_of_a_file_read_at_the_prompt() {
     command.env("TERM", "xterm").env("HOME", dir.path());
     let (_, printed, _) = run(command.current_dir(&dir), ".bail off\n.read x.sql\n.quit\n");
     assert_contains!(printed, "is locked", "x.sql:3: nothing was committed");
-    let pasted = "BEGIN; INSERT INTO t VALUES (1); COMMIT;\n.quit\n";
+    let pasted = "BEGIN;\nINSERT INTO t VALUES (1); SELECT 1;\nCOMMIT;\n.quit\n";
     assert_contains!(run(&mut command, pasted).1, "nothing was committed");
 }
 
