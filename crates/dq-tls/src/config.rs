@@ -563,7 +563,7 @@ impl Files {
         let credentials = match &self.source {
             Source::Pem => read_pem(),
             Source::Secret(secret) => secret.credentials(&self.hosts),
-            Source::SecretFile => match Content::read(paths[0])? {
+            Source::SecretFile => match Content::read(paths[0], previous.is_some())? {
                 Content::Secret(secret) => secret.credentials(&self.hosts),
                 Content::Issued => read_pem(),
             },

@@ -111,7 +111,7 @@ impl Secret {
     /// # Errors
     /// The file cannot be read, is open to all users, or holds something else.
     pub fn read(path: &Path) -> Result<Secret, TlsError> {
-        match Content::read(path)? {
+        match Content::read(path, false)? {
             Content::Secret(secret) => Ok(secret),
             Content::Issued => Err(at(path, &"holds a certificate, not the cluster's secret")),
         }
@@ -172,7 +172,8 @@ impl Secret {
 }
 
 impl Content {
-    pub(crate) fn read(path: &Path) -> Result<Content, TlsError> {
+    /// A reload accepts a file that is open to all users. Ignoring it would protect nothing, and keep a withdrawn secret in use.
+    pub(crate) fn read(path: &Path, is_reload: bool) -> Result<Content, TlsError> {
         let failed = |error| unreadable(path, &error);
         let file = File::open(path).map_err(failed)?;
         let mut bytes = Vec::new();
@@ -185,7 +186,10 @@ impl Content {
                 "all users have access to it: run `chmod o= {}`",
                 path.display()
             );
-            return Err(at(path, &why));
+            if !is_reload {
+                return Err(at(path, &why));
+            }
+            log::warn!("{}: {why}, or the next start will fail", path.display());
         }
         let text = String::from_utf8_lossy(&bytes);
         if text.contains("-----BEGIN ") {

@@ -611,18 +611,6 @@ fn reload_closes_only_connections_that_lost_rights() {
     let mut anonymous = node.begin(Anonymous, "GET", "/db/watch?db=public&q=SELECT+1", "");
     read_until(&mut anonymous, "[[1]]").expect("an event");
 
-    site.set_file("[{\"username\": \"kept\",\n\"password\": 31415926}]");
-    wait_for_log(
-        TIMEOUT,
-        &node.server,
-        "users.json: unexpected or missing key or value at line 2",
-    );
-    assert_eq!(
-        node.sql(User("removed"), "query?db=sales", &["SELECT 1"])
-            .status,
-        200
-    );
-
     users = usual_users();
     users.push(user("kept", &["query", "status"], &["sales", "more"]));
     users.push(user("narrowed", &["query"], &["other"]));
@@ -659,6 +647,30 @@ fn reload_closes_only_connections_that_lost_rights() {
     for stream in [&mut kept, &mut valid] {
         read_until(stream, "[[2]]").expect("it is still open");
     }
+}
+
+#[test]
+fn invalid_file_admits_no_password_until_it_is_corrected() {
+    let mut users = usual_users();
+    users.push(user("leaving", &["query"], &["sales"]));
+    let site = Site::with_tls(&users);
+    let node = site.single();
+    let status = |who| node.sql(who, "query?db=sales", &["SELECT 1"]).status;
+    let stream = node.watch(User("leaving"));
+
+    site.set_file("[{\"username\": \"kept\",\n\"password\": 31415926}]");
+    wait_for_log(
+        TIMEOUT,
+        &node.server,
+        "users.json: unexpected or missing key or value at line 2",
+    );
+    assert_closes(stream);
+    assert_eq!(status(User("leaving")), 503);
+    assert_eq!(status(Certificate("writer")), 200);
+
+    site.set_users(&usual_users());
+    wait_until(TIMEOUT, || status(User("writer")), |it| *it == 200);
+    assert_eq!(status(User("leaving")), 401);
     assert!(!node.server.log().contains("31415926"));
 }
 

@@ -326,6 +326,10 @@ impl Gate {
             ),
             LoginError::Wrong(name) => (name.as_ref(), "wrong user name or password"),
             LoginError::TooManyFailures => (None, "too many failed logins: try again in a second"),
+            LoginError::InvalidFile => {
+                let why = "the node's password file is invalid, so no password is accepted: its log says what to correct";
+                return Failure::new(StatusCode::SERVICE_UNAVAILABLE, why);
+            }
         };
         let who = name.map_or("client".to_owned(), |name| format!("user {name:?}"));
         record(&self.meter, &who, client.address(), why);
@@ -340,6 +344,7 @@ impl Gate {
     fn current(&self, identity: Identity) -> Option<Caller> {
         let users = self.passwords.as_ref().map(Passwords::users);
         let identity = match identity {
+            Identity::User(_) if !self.passwords.as_ref()?.is_valid() => return None,
             Identity::User(user) => Identity::User(users.as_ref()?.successor(&user)?),
             other => other,
         };

@@ -6,6 +6,7 @@
 use std::hash::{BuildHasher, RandomState};
 use std::net::{IpAddr, Ipv6Addr};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -36,6 +37,8 @@ pub(super) enum LoginError {
     /// The user's name is given only if it is in the file. Any other may be a password typed in the wrong field.
     Wrong(Option<String>),
     TooManyFailures,
+    /// The file has become invalid or unreadable.
+    InvalidFile,
 }
 
 /// The password file.
@@ -43,7 +46,10 @@ pub(in crate::http) struct Passwords {
     path: PathBuf,
     /// Random, so that the HMACs are of no use outside this process.
     key: Key,
+    /// From the last valid file.
     users: Mutex<Arc<Users>>,
+    /// While this is false, no password is accepted, since the faulty edit may have been meant to withdraw one.
+    is_valid: AtomicBool,
     /// The HMAC of what was last read, valid or not, or why the file could not be read.
     last_read: Mutex<Result<Vec<u8>, String>>,
     failures: Arc<Mutex<Failures>>,
@@ -71,6 +77,7 @@ impl Passwords {
             path: path.to_owned(),
             key: key.map_err(|_| "the system provides no random numbers")?,
             users: Mutex::default(),
+            is_valid: AtomicBool::new(true),
             last_read: Mutex::new(Ok(Vec::new())),
             failures: Arc::new(Mutex::new(Failures {
                 by_name: RateLimit::new(FAILURES_PER_NAME, FAILURE_INTERVAL),
@@ -87,17 +94,24 @@ impl Passwords {
         lock(&self.users).clone()
     }
 
-    /// Reloads the file if it has changed, or if `force` is set. Returns whether the users were replaced.
+    pub(super) fn is_valid(&self) -> bool {
+        self.is_valid.load(SeqCst)
+    }
+
+    /// Reloads the file if it has changed, or if `force` is set. Returns whether anyone's access may have changed.
     pub(super) fn reload(&self, force: bool) -> bool {
         let read = self.read(force);
-        match &read {
-            Ok(true) => log::info!("{}: reloaded", self.path.display()),
-            Ok(false) => {}
+        if read == Ok(false) {
+            return false;
+        }
+        self.is_valid.store(read.is_ok(), SeqCst);
+        match read {
+            Ok(_) => log::info!("{}: reloaded", self.path.display()),
             Err(error) => {
-                log::warn!("cannot use the new password file, the old one stays in use: {error}");
+                log::error!("no password is accepted until its file is corrected: {error}")
             }
         }
-        read == Ok(true)
+        true
     }
 
     fn read(&self, force: bool) -> Result<bool, String> {
@@ -120,6 +134,9 @@ impl Passwords {
         address: IpAddr,
     ) -> Result<Arc<User>, LoginError> {
         let (name, password) = credentials(header).ok_or(LoginError::Malformed)?;
+        if !self.is_valid() {
+            return Err(LoginError::InvalidFile);
+        }
         let source = (network(address), self.names.hash_one(&name));
         let mut is_counted = false;
         if let Some(user) = self.recognize(&name, &password, source, &mut is_counted)? {

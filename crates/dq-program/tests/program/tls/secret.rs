@@ -262,6 +262,25 @@ fn rotation_needs_no_restart_and_ends_the_old_connections() {
 }
 
 #[test]
+fn secret_is_withdrawn_even_by_a_file_that_all_users_can_read() {
+    let dir = TempDir::new().unwrap();
+    let (old, new) = (new_secret(), new_secret());
+    let file = write(&dir, "secret", &format!("{new}{old}"));
+    let server = start(Kind::Dq, options(1, &file));
+    let admits = |secret: &str| {
+        let cluster = Cluster::new(with_secret(secret), testutil::store([&server]));
+        cluster.describe(server.address()).is_ok()
+    };
+    assert!(admits(&old));
+    let public = write(&dir, "public", &new);
+    fs::set_permissions(&public, Permissions::from_mode(0o644)).unwrap();
+    fs::rename(public, &file).unwrap();
+    wait_for("it has lost the old secret", || !admits(&old));
+    assert!(admits(&new));
+    assert_contains!(server.log(), "chmod o=");
+}
+
+#[test]
 fn rotation_breaks_no_transaction_of_a_pool_or_a_proxy() {
     let dir = TempDir::new().unwrap();
     let (old, new) = (new_secret(), new_secret());
