@@ -11,6 +11,7 @@ use dq_raft::{
     DiskError, EntryKind, LogEntry, OpenError, RecoverError, RecoverOptions, SnapshotError,
 };
 use dq_vfs::Vfs;
+use dq_wire::Role;
 
 use crate::boot::stale;
 use crate::io::disk::checkpoint::list::Opener;
@@ -138,7 +139,17 @@ fn read_with<D: Disk>(
     options: &RecoverOptions,
 ) -> Result<Contents, ReadError> {
     let analysis = analyze(disk, options).map_err(ReadError::Recover)?;
-    let mut missing = analysis.missing_entries();
+    let is_spare = || {
+        let id = identity::read(disk).ok()??;
+        let role = identity::configuration(&analysis.recovered)?
+            .server(id)?
+            .role;
+        (role == Role::Spare).then(|| {
+            "this is the directory of a spare, which receives no writes, so its data may be old"
+                .to_owned()
+        })
+    };
+    let mut missing = analysis.missing_entries().or_else(is_spare);
     let recovered = analysis.recovered;
     let mut databases = match &recovered.snapshot {
         None => Databases::new(),

@@ -122,8 +122,9 @@ fn recovered_survivor_resumes_and_accepts_new_members() {
 }
 
 #[test]
-fn recovery_of_a_spare_needs_force() {
+fn spare_is_neither_recovered_nor_backed_up_unnoticed() {
     let mut servers = voters(&[Kind::Dq; 2], &Options::default());
+    testutil::pool(&servers, "app").run("CREATE TABLE t (a)");
     let demoted = cluster(&servers).assign(2, Role::Spare);
     demoted.expect("node 1 leads");
     let listed = format!("{}, spare", servers[1].address());
@@ -139,6 +140,18 @@ fn recovery_of_a_spare_needs_force() {
             "{text}"
         );
         recover(&server.data_dir(), &["--dry-run", "--force", &member]).succeeds();
+
+        let out = tempfile::tempdir().expect("a directory");
+        let mut backup = dq_server(["backup", "--dir"]);
+        let (done, text) = backup
+            .arg(server.data_dir())
+            .arg(out.path().join("copy"))
+            .outcome();
+        assert_eq!(
+            (done, text.contains("directory of a spare")),
+            (!is_spare, is_spare),
+            "{text}"
+        );
     }
 }
 
