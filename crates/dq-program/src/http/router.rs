@@ -186,8 +186,8 @@ impl Router {
                 "unknown parameter `database`: select the database with `db=NAME`; nothing was done",
             ));
         }
-        // A misspelt `transaction` or `db` would change what is written. Reads ignore it, as in rqlite.
-        if handler.may_write() {
+        // A misspelt `transaction` or `db` would change what is written or backed up. Queries ignore it, as in rqlite.
+        if handler.may_write() || matches!(handler, Handler::Backup) {
             parameters.check_names()?;
         }
         let handled = pin!(self.dispatch(handler, (&parts, body), &parameters, access, client));
