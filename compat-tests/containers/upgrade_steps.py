@@ -31,6 +31,8 @@ def _there_and_back(box: Sandbox, release: str, ways: tuple[str, ...], old_value
     plain = Load(box, ways, secret=None)
     helm(f"{upgrade} --set insecure=true", plain, "the upgrade")
     plain.stop()
+    # A stricter placement could keep a pod from the machine that has its volume.
+    assert "preferredDuringScheduling" in box.run(f"kubectl get statefulset/{release} -o yaml")
     secured = Load(box, ways, secret=f"{release}-secret")
     helm(upgrade, secured, "closing the cluster")
     assert is_closed()

@@ -126,7 +126,8 @@ probes:
   readiness: ""
 
 # By default, pods share a machine only if there are too few. With `required` they never do, and with `preferred` whenever that
-# suits the scheduler. In all cases, they are spread over zones where possible.
+# suits the scheduler. In all cases, they are spread over zones where possible. A running release with `preferred` keeps that
+# until you set `required`.
 antiAffinity: ""
 nodeSelector: {}
 tolerations: []

@@ -25,7 +25,9 @@ spec:
           whenUnsatisfiable: ScheduleAnyway
           labelSelector:
             matchLabels: {{ include "dq.labels" . }}
-      {{- if not .Values.antiAffinity }}
+      {{- /* Running pods that may share a machine may also have their volumes on one, and could not start anywhere else. */}}
+      {{- $running := lookup "apps/v1" "StatefulSet" .Release.Namespace (include "dq.name" .) }}
+      {{- if not (or .Values.antiAffinity (dig "spec" "template" "spec" "affinity" "podAntiAffinity" "preferredDuringSchedulingIgnoredDuringExecution" nil $running)) }}
         # Pods share a machine only once every machine that takes them has one.
         - topologyKey: kubernetes.io/hostname
           maxSkew: 1
