@@ -179,7 +179,7 @@ impl View {
 
     fn end_program(&self, caller: u32, error: &Error) {
         let reason = format!(
-            "{}: ending the program, whose driver might not notice a failed transaction: {}",
+            "{}: ending the program, whose driver might not notice a failed transaction: {}; run it under a supervisor that restarts it",
             self.database.name, error.message
         );
         self.cluster.supervisor.end_program(&reason);

@@ -374,14 +374,14 @@ const START_OVER: Refusal = Refusal {
 
 const IN_DOUBT: Refusal = Refusal {
     code: IOERR,
-    message: "the statement may have been carried out: leadership lost",
+    message: "the statement may have been carried out: leadership lost; check whether it was stored before you repeat it",
 };
 
 /// For a request that matches a write which the former leader may not have answered.
 pub(crate) const MAY_BE_REPEATED: Refusal = Refusal {
     code: IOERR,
     message: "the statement may have been carried out: the former leader stored the same one just before it failed, so it was \
-        not run again",
+        not run again; check whether it was stored before you repeat it",
 };
 
 impl Pooled {

@@ -159,7 +159,7 @@ fn received(alert: AlertDescription, error: &Error) -> String {
         | AlertDescription::CertificateUnknown
         | AlertDescription::UnsupportedCertificate
         | AlertDescription::DecryptError => {
-            format!("the other side does not trust our certificate ({error})")
+            format!("the other side does not trust our certificate ({error}), and its log says why")
         }
         AlertDescription::AccessDenied => OTHER_SECRET.to_owned(),
         AlertDescription::CertificateExpired => {

@@ -109,7 +109,8 @@ impl Duties {
             Ok(()) => BackupLocation::NotForeign,
             Err(_) => BackupLocation::Foreign(format!(
                 "this new cluster takes only a restore, because its backup location {store} belongs to {name}: if that \
-                 one is lost, run `dq-server restore --latest --take-over`, or else give this one another location"
+                 one is lost, run `dq-server restore --latest --take-over`. To start without its data, delete dq-cluster \
+                 there, or give this one another location"
             )),
         })
     }

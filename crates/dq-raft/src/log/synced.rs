@@ -179,7 +179,7 @@ impl Loss {
     /// Returns why a node does not start without the only copy of these entries.
     pub fn refusal(&self) -> String {
         format!(
-            "{}; this node is the only voter, so nothing was changed. Check the disk. If the cluster has a standby, \
+            "{}; this node is the only voter, so nothing was changed. Check the disk, or if this is a copy of a running node, use `dq-server backup` instead. If the cluster has a standby, \
              run `dq-server recover` there, and otherwise restore a backup. To start without those writes, use --auto-recovery, or DQ_AUTO_RECOVERY=true with the C library",
             self.detail
         )

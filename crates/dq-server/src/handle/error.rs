@@ -138,7 +138,8 @@ impl fmt::Display for StartError {
             StartError::Unprotected(why) => write!(
                 f,
                 "{why}: create a secret with `dq-server secret FILE`, and give it to every instance as DQ_SECRET_FILE \
-                 (NodeBuilder::tls), or accept the risk with DQ_INSECURE=true (NodeBuilder::insecure)"
+                 (NodeBuilder::tls), or accept the risk with DQ_INSECURE=true (NodeBuilder::insecure). A running cluster \
+                 needs both until all its instances and clients have the secret"
             ),
             StartError::Directory(cause)
             | StartError::Recover(cause)

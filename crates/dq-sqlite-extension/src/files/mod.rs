@@ -157,7 +157,7 @@ fn check_copy(name: Name<'_>, follows_links: bool) -> Option<String> {
 fn check_change(name: Name<'_>, follows_links: bool) -> Option<String> {
     Some(format!(
         "{} is a replicated database, which cannot be deleted, renamed or replaced as a file: use `dq-server restore`, or \
-         `PRAGMA delete_database` in `dq-server sql`. With --volume, databases are ordinary files",
+         `PRAGMA delete_database` in `dq-server sql`. With --volume, databases are ordinary files. Django's tests need --keepdb",
         GUARDED.get()?.stub(name, follows_links)?.display()
     ))
 }

@@ -13,7 +13,8 @@ use dq_sqlite_vfs::originals::ORIGINALS;
 const NOTE: &str = "moved-to-dq.txt";
 
 const TEXT: &str = "The SQLite database that was beside this directory is now replicated by dq. Back it up with `dq-server backup`.\n\
-    This directory makes jobs that still use the file fail. The file, as it was at the import, is in ../dq-imported.\n";
+    This directory makes jobs that still use the file fail, so delete it before you put a database there.\n\
+    The file, as it was at the import, is in ../dq-imported.\n";
 
 pub(super) fn of(path: &Path) -> PathBuf {
     with_suffix(path, "-wal")

@@ -10,7 +10,8 @@ use std::sync::{Arc, Mutex};
 use dq_os::lock;
 use dq_wire::Response;
 
-const REFUSAL: &str = "this node has no secret, so it admits only its own user and root";
+const REFUSAL: &str = "this node has no secret, so it admits only its own user and root: give it and its clients a secret in \
+    DQ_SECRET_FILE, or start it with DQ_INSECURE=true";
 
 /// The check of the connecting user.
 #[derive(Debug, Clone)]
@@ -44,9 +45,7 @@ impl OwnUser {
             return true;
         }
         if !self.0.has_logged.swap(true, Ordering::Relaxed) {
-            log::warn!(
-                "refused a connection of user {user}: {REFUSAL}. For other users, set DQ_SECRET_FILE"
-            );
+            log::warn!("refused a connection of user {user}: {REFUSAL}");
         }
         let (message, mut response) = (REFUSAL.as_bytes(), Vec::new());
         Response::Failure { code: 1, message }.encode(&mut response);

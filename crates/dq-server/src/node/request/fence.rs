@@ -23,7 +23,8 @@ const LOADED_PAGES_MAX: u32 = 256;
 
 const DEPOSED: Refusal = Refusal {
     code: READONLY,
-    message: "the commit was refused, because another instance has the lease of --single or Node::single, or the lock of dq_sqlite::lock",
+    message: "the commit was refused, because another instance has the lease of --single or Node::single, or the lock of dq_sqlite::lock: \
+        drop the guard of such a lock, and lock again",
 };
 
 const UNREADABLE: Refusal = Refusal {
