@@ -88,6 +88,8 @@ pub struct Settings {
     pub backup_location: BackupLocation,
     /// The I/O layer can check a database's indexes.
     pub checks_indexes: bool,
+    /// The versions of SQLite that this node has run with before.
+    pub sqlite_versions: Vec<u32>,
     /// Send NULL in columns declared BOOLEAN, DATE, DATETIME or TIMESTAMP as NULL, not as false or an
     /// empty date, even to clients that name a VFS.
     pub null_in_typed_columns: bool,
@@ -179,6 +181,7 @@ impl Settings {
             bootstraps_alone: false,
             backup_location: BackupLocation::NotForeign,
             checks_indexes: false,
+            sqlite_versions: Vec::new(),
             null_in_typed_columns: true,
             follows_c_dqlite: false,
             read_leases: true,

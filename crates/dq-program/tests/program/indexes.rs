@@ -7,7 +7,7 @@ use dq_blackbox::servers::Server;
 use dq_blackbox::testutil::{Sql, TIMEOUT, fails_with, lead_again, pool, single, wait_for_log};
 use dq_wire::sqlite_header::SQLITE_VERSION;
 
-/// A version of SQLite that an earlier build of a node may have had.
+/// The version of SQLite that the node has had before.
 const EARLIER: u32 = 3_046_000;
 
 const CHECKS: &str = "checking its indexes";
@@ -17,7 +17,13 @@ const CONSTRAINT_UNIQUE: i32 = 2067;
 /// Returns a node whose database `db` was made by a SQLite of this `version`, in which `abs` did what `sign` does now, and
 /// `sign` what `abs` does.
 fn node_with(version: u32, sql: &str) -> Server {
-    let (server, dir) = (single(&[]), tempfile::tempdir().expect("a directory"));
+    let (mut server, dir) = (single(&[]), tempfile::tempdir().expect("a directory"));
+    server.kill().expect("it is killed");
+    let versions = server.data_dir().join("dq-sqlite-versions");
+    let own = fs::read_to_string(&versions).expect("the start has written it");
+    assert_eq!(own, format!("{}\n", rusqlite::version_number()));
+    fs::write(versions, format!("{EARLIER}\n")).expect("written");
+    lead_again(&mut server);
     let file = dir.path().join("db");
     let swap = |sql: &str| {
         sql.replace("abs(", "?(")
@@ -69,6 +75,7 @@ fn index_of_an_application_is_left_alone() {
     for (version, term) in [
         (0, "abs(n)"),
         (3_040_001, "abs(n)"),
+        (3_050_004, "abs(n)"),
         (EARLIER, "lower(abs(n))"),
     ] {
         let server = node_with(

@@ -37,6 +37,7 @@ pub mod page_memory;
 mod partition;
 mod protection;
 pub(crate) mod ready;
+mod sqlite_versions;
 mod start;
 mod temporary;
 mod temporary_cluster;

@@ -327,6 +327,7 @@ impl NodeBuilder {
         let settings = Settings {
             searches,
             checks_indexes: true,
+            sqlite_versions: super::sqlite_versions::read(dir.disk()),
             chunks_above: self.settings.chunks_above.min(bulk),
             entry_bytes_safe: dq_os::memory::beside_pages(),
             checkpoint_above,
@@ -366,6 +367,9 @@ impl NodeBuilder {
             ..
         } = prepared;
         let (id, address) = (candidate.id, candidate.address.clone());
+        if !self.settings.follows_c_dqlite {
+            super::sqlite_versions::record(dir.disk());
+        }
         let known = self.known(&candidate);
         // The application's dialer resolves names by itself, if they are host names at all.
         let names = self

@@ -11,7 +11,9 @@ use dq_sqlite_vfs::originals::is_in_use;
 use dq_vfs::sqlite_file::SqliteFile;
 use dq_vfs::sqlite_image::{convert_page_size, copy_with_journals};
 use dq_vfs::{Db, PAGE_SIZE, PENDING_BYTE_PAGE, Vfs};
-use dq_wire::sqlite_header::{self, CHANGE_COUNTER, FORMAT, PAGE_COUNT, SCHEMA_COOKIE, VALID_FOR};
+use dq_wire::sqlite_header::{
+    self, CHANGE_COUNTER, FORMAT, PAGE_COUNT, SCHEMA_COOKIE, SQLITE_VERSION, VALID_FOR,
+};
 use libsqlite3_sys::{SQLITE_BUSY, SQLITE_CORRUPT, SQLITE_FULL, SQLITE_NOTADB};
 
 use super::io_error;
@@ -91,6 +93,8 @@ impl Image {
         // Writers other than SQLite may leave the size unset.
         bytes[PAGE_COUNT..][..4].copy_from_slice(&count.to_be_bytes());
         bytes.copy_within(CHANGE_COUNTER..CHANGE_COUNTER + 4, VALID_FOR);
+        // Marks the indexes as the application's, which no node rebuilds.
+        bytes[SQLITE_VERSION..][..4].fill(0);
         Ok(Image(bytes))
     }
 

@@ -14,10 +14,6 @@ use crate::node::{Output, Replica};
 /// The VFS that the check names when it opens the database, so that it does not wait for itself.
 pub(crate) const CHECKER_VFS: &[u8] = b"dq-index-check";
 
-/// dq bundles no older SQLite than this. On a server or an embedded node, an older version in a header is therefore that of an
-/// application, which has loaded or written the database, unless the log or the snapshot shows that C dqlite has.
-const BUNDLED_MIN: u32 = 3_046_000;
-
 /// How soon a check that has failed is repeated, in milliseconds.
 const RETRY_MS: u64 = 60_000;
 
@@ -77,8 +73,9 @@ impl Replica {
             return false;
         };
         let written_by = database.committed.sqlite_version();
-        let is_of_node =
-            written_by >= BUNDLED_MIN || written_by > 0 && self.settings.follows_c_dqlite;
+        // Any other version may be that of an application, unless the log or the snapshot shows that C dqlite has written it.
+        let is_of_node = self.settings.sqlite_versions.contains(&written_by)
+            || written_by > 0 && self.settings.follows_c_dqlite;
         let has_changed = is_of_node
             && written_by != dq_vfs::sqlite_version()
             && database.page_commit_at.is_none();
