@@ -264,11 +264,10 @@ impl Report {
     pub(crate) fn reads_head(&self, statement: Statement, query_pin: u64) -> bool {
         // Rows from the head have to wait for its commit. If the request goes on, nobody waits for them, and the head is less
         // likely to conflict. A retry has to wait, or it would never get past a row that is always being changed.
-        let moves_later = statement.can_refresh
-            && !statement.is_followed
-            && !self.has_conflicted
-            && self.pinned <= query_pin;
-        statement.writes || statement.is_in_transaction && !moves_later
+        let moves_later = statement.can_refresh && !statement.is_followed && !self.has_conflicted;
+        // A statement never goes back behind the one before it, which may have found on the head that its table exists.
+        let has_seen_head = self.pinned > query_pin;
+        statement.writes || has_seen_head || statement.is_in_transaction && !moves_later
     }
 
     /// Records that the response depends on this version.

@@ -68,6 +68,7 @@ fn transaction_begins_on_the_head_unless_it_can_move_there_later() {
     for (row, pinned, reads_head) in [
         ([false, false, false, false], 0, false),
         ([false, false, false, true], 0, false),
+        ([false, false, false, false], HEAD, true),
         ([true, false, false, false], 0, true),
         ([false, true, false, false], 0, true),
         ([false, true, true, false], 0, false),

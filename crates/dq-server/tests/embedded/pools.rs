@@ -148,3 +148,24 @@ fn bursts_on_many_databases_fit_the_file_limit() {
         wait_until(TIMEOUT, || sessions(&leader), |open| *open <= 400 / 5);
     });
 }
+
+#[test]
+fn script_sees_the_table_that_its_first_statement_has_found() {
+    let cluster = dq_server::TemporaryCluster::start().unwrap();
+    for round in 0..10 {
+        let name = format!("d{round}");
+        let pools = [0, 1, 2].map(|index| cluster.node(index).unwrap().pool(&name));
+        let barrier = std::sync::Barrier::new(pools.len());
+        std::thread::scope(|scope| {
+            for pool in &pools {
+                scope.spawn(|| {
+                    barrier.wait();
+                    let script = "CREATE TABLE IF NOT EXISTS t (v); INSERT INTO t VALUES (1)";
+                    pool.execute(script, ()).unwrap();
+                });
+            }
+        });
+        let count: i64 = pools[0].query_one("SELECT count(*) FROM t", ()).unwrap();
+        assert_eq!(count, 3);
+    }
+}
