@@ -41,8 +41,9 @@ pub struct Options {
 /// Whoever runs the program that uses a mount.
 pub trait Supervisor: Send + Sync + 'static {
     /// Kills the program, which might otherwise take a lost transaction for committed. It must not wait for the
-    /// program's end, which needs the mount's reply. The mount itself kills the process that made the call.
-    fn end_program(&self, reason: &str);
+    /// program's end, which needs the mount's reply. The mount itself kills the process of the thread
+    /// `caller`, which need not belong to the program, and is 0 if it is unknown.
+    fn end_program(&self, caller: u32, reason: &str);
 
     /// Tells the user why a call failed, which an error number cannot.
     fn report(&self, message: &str);

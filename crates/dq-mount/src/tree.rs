@@ -583,7 +583,7 @@ mod tests {
     struct Silent;
 
     impl Supervisor for Silent {
-        fn end_program(&self, _: &str) {}
+        fn end_program(&self, _: u32, _: &str) {}
 
         fn report(&self, _: &str) {}
     }

@@ -182,7 +182,7 @@ impl View {
             "{}: ending the program, whose driver might not notice a failed transaction: {}; run it under a supervisor that restarts it",
             self.database.name, error.message
         );
-        self.cluster.supervisor.end_program(&reason);
+        self.cluster.supervisor.end_program(caller, &reason);
         // The caller may have left the program's process group. It is 0 if this PID namespace does not contain it.
         if let Ok(caller @ 1..) = i32::try_from(caller)
             && !self.is_orphaned.load(Relaxed)

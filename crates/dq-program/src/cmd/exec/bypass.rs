@@ -14,6 +14,7 @@ use dq_sqlite_vfs::stubs;
 use dq_wire::sqlite_header::{self, CHANGE_COUNTER, FORMAT, PAGE_COUNT};
 use nix::time::ClockId;
 
+use super::descendants::holds_open;
 use super::import::ORIGINALS;
 use crate::Result;
 
@@ -88,8 +89,14 @@ impl Bypasses {
         for (path, stamp) in scan(&self.directory, nested_max) {
             let seen = before.get(&path);
             let seen = seen.filter(|it| it.stamp.identity == stamp.identity);
-            let is_logging =
-                seen.is_some_and(|it| stamp.wal.is_some() && stamp.wal != it.stamp.wal);
+            // A process that `exec` has not started may keep a database in a subdirectory too.
+            let is_open = || {
+                path.metadata()
+                    .is_ok_and(|it| holds_open(it.dev(), it.ino()))
+            };
+            let is_logging = seen
+                .is_some_and(|it| stamp.wal.is_some() && stamp.wal != it.stamp.wal)
+                && (has_ended || is_open());
             let changes = seen.is_some_and(|it| stamp.has_changed_since(&it.stamp));
             let has_changed = changes || seen.is_some_and(|it| it.has_changed);
             let has_commits =
@@ -106,7 +113,7 @@ impl Bypasses {
                 bail!(
                     "{} was written as an ordinary SQLite file, which is not replicated. --preload needs a program that \
                      links SQLite dynamically, keeps its environment, and has its databases directly in {}: use --mount \
-                     or --volume, and load the file with --import. If it is just a copy, keep it in a subdirectory",
+                     or --volume, and load the file with --import. If it is just a copy, keep it outside that directory",
                     path.display(),
                     self.directory.display()
                 );

@@ -1,6 +1,7 @@
 //! Signals and reaps the processes below this one, which are found in `/proc`.
 
 use std::fs;
+use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
 
@@ -43,6 +44,14 @@ pub(super) fn reap(mut exited: impl FnMut(Pid, ExitStatus)) -> bool {
 pub(super) fn is_descendant(thread: u32) -> bool {
     let parent = |id: &u32| Status::of(id).ok()?.parent();
     std::iter::successors(parent(&thread), parent).any(|id| id == std::process::id())
+}
+
+/// Returns whether a process below this one has the file with this inode open.
+pub(super) fn holds_open(device: u64, inode: u64) -> bool {
+    let descriptors = |it: Task| fs::read_dir(format!("/proc/{}/fd", it.id)).ok();
+    let all = descendants().into_iter().filter_map(descriptors).flatten();
+    all.filter_map(|it| fs::metadata(it.ok()?.path()).ok())
+        .any(|file| (file.dev(), file.ino()) == (device, inode))
 }
 
 /// The processes that a pause has stopped. Those that were stopped before it stay so after it.

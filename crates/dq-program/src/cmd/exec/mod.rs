@@ -256,7 +256,13 @@ impl Exec {
 }
 
 impl dq_mount::Supervisor for Control {
-    fn end_program(&self, reason: &str) {
+    fn end_program(&self, caller: u32, reason: &str) {
+        // A caller that has gone may have been part of the program.
+        let is_alive = Path::new(&format!("/proc/{caller}")).exists();
+        if is_alive && !descendants::is_descendant(caller) {
+            log::error!("process {caller}, which exec has not started: {reason}");
+            return;
+        }
         log::error!("{reason}");
         self.signal(Signal::SIGKILL);
     }

@@ -75,3 +75,20 @@ fn uploads_and_readers_of_other_sqlite_files_are_left_alone() {
     );
     machine(&server).sh(&[], &script).succeeds();
 }
+
+#[test]
+#[ignore = "needs sqlite3 and FUSE"]
+fn database_of_another_process_does_not_end_the_program() {
+    needs!("sqlite3");
+    let server = testutil::single(&[]);
+    let machine = machine(&server);
+    let script = format!("{USE_DQ}; echo ready; read _; sleep 3; echo alive; read _");
+    let mut running = Running::start(machine.sh(&[], &script));
+    running.expect("ready");
+    let other = rusqlite::Connection::open(machine.path("sub/logged")).expect("it is opened");
+    other
+        .execute("INSERT INTO t VALUES (1)", ())
+        .expect("written");
+    running.send("");
+    running.expect("alive");
+}

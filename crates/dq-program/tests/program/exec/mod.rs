@@ -394,3 +394,30 @@ fn copy_of_a_database_does_not_block_the_start() {
         assert!(!machine.path("dq-imported").exists());
     });
 }
+
+#[test]
+#[ignore = "needs sqlite3 and FUSE"]
+fn failed_commit_of_another_process_does_not_end_the_program() {
+    needs!("sqlite3");
+    if File::options().write(true).open("/dev/fuse").is_err() {
+        return skip("exec --mount needs /dev/fuse");
+    }
+    let mut server = testutil::single(&[]);
+    let machine = Machine::new("--mount", [&server]);
+    let script = "sqlite3 db/app.db 'CREATE TABLE t (n)'; echo ready; read _";
+    let mut program = machine.sh(&[], script);
+    program.env("DQ_SQLITE_TIMEOUT_MS", "4000");
+    let mut running = Running::start(program);
+    running.expect("ready");
+
+    let mut shell = Command::new("sqlite3");
+    shell.arg(machine.path("app.db"));
+    let mut other = Running::start(shell);
+    other.send("BEGIN; INSERT INTO t VALUES (1); SELECT 'written';");
+    other.expect("written");
+    server.kill().expect("it is killed");
+    other.send("COMMIT;");
+    assert_eq!(other.status(), None, "it is killed");
+    running.send("");
+    assert_eq!(running.status(), Some(0));
+}
