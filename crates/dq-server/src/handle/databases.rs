@@ -9,7 +9,7 @@ use crate::node::request::open::check_name;
 use crate::reader::TIMEOUT;
 
 /// How the names of dq's own databases begin.
-const OWN: &str = ".dq-";
+pub(super) const OWN: &str = ".dq-";
 
 impl Node {
     /// Returns the cluster's databases, sorted by name, as fresh as a read. A database is listed from its first write until it is deleted.

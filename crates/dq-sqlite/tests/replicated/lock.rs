@@ -46,6 +46,13 @@ fn holders_take_turns_and_see_each_others_writes() {
 }
 
 #[test]
+fn lock_ignores_the_setup_of_the_applications_connections() {
+    let read_only = dq_client::Config::new().setup("PRAGMA query_only = ON");
+    let cluster = Cluster::start(1, move |node| node.client(read_only.clone()));
+    drop(dq_sqlite::lock(cluster.node(0), "db").unwrap());
+}
+
+#[test]
 fn holder_keeps_the_lock_when_the_leader_stops() {
     lose_leader(true);
 }
