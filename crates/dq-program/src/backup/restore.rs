@@ -115,12 +115,9 @@ impl Restore {
             .and_then(Rebuild::earlier)
             .filter(|_| !self.replace);
         let is_owner = self.take_over && earlier.is_some() && self.owns(location)?;
-        if let Some(earlier) = earlier.filter(|it| it.is_complete && is_owner == self.take_over) {
-            let time = earlier.time;
-            return Ok(writeln!(
-                io::stdout(),
-                "nothing was changed, since this restore has already taken the cluster to {time}: --replace repeats it"
-            )?);
+        let done = earlier.filter(|it| it.is_complete);
+        if let Some(done) = done.filter(|_| is_owner) {
+            return say_done(done.time);
         }
         let take_over = (self.take_over && !is_owner)
             .then(|| self.check_take_over(location))
@@ -129,6 +126,10 @@ impl Restore {
         let begun = earlier.filter(|it| !it.is_complete && !self.take_over);
         let mut fetched =
             (self.choice).fetch_as_of(&self.path, &self.database, begun.map(|it| it.time))?;
+        // A later state is another restore, which must not pass for done.
+        if let Some(done) = done.filter(|it| !self.take_over && fetched.time == Some(it.time)) {
+            return say_done(done.time);
+        }
         if let (Some(new_name), [(name, _)]) = (&self.new_name, &mut fetched.files[..]) {
             *name = new_name.clone().into_bytes();
         }
@@ -343,6 +344,13 @@ impl Import {
             options,
         )
     }
+}
+
+fn say_done(time: Time) -> Result<()> {
+    Ok(writeln!(
+        io::stdout(),
+        "nothing was changed, since this restore has already taken the cluster to {time}: --replace repeats it"
+    )?)
 }
 
 /// A database to restore.

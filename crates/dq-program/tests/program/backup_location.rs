@@ -203,7 +203,8 @@ fn restore_from_a_running_cluster_is_repeated_without_touching_live_data() {
     assert_eq!([rows(&drill, "app"), rows(&drill, "other")], [2, 2]);
 
     pool([&drill], "app").run("UPDATE t SET v = 1");
-    restore(&location, &drill, &[]).succeeds_with("nothing was changed");
+    // The location has a later state, which a script must not believe to be loaded.
+    restore(&location, &drill, &[]).fails_with("is not empty");
     restore(&location, &drill, &["--database=app"]).fails_with("is not empty");
     interrupt(&drill);
     restore(&location, &drill, &[]).fails_with("is not empty");
@@ -215,6 +216,17 @@ fn restore_from_a_running_cluster_is_repeated_without_touching_live_data() {
         pool([&drill], database).run("DROP TABLE t");
     }
     restore(&location, &drill, &[]).succeeds_with("app: 1 table, 3 rows");
+}
+
+#[test]
+fn restore_of_the_same_state_is_done_once() {
+    let (_dir, location) = location();
+    fill(&location, 2);
+    let drill = single(&[]);
+    restore(&location, &drill, &[]).succeeds();
+    insert(&drill, "app", 1);
+    restore(&location, &drill, &[]).succeeds_with("nothing was changed");
+    assert_eq!(rows(&drill, "app"), 3);
 }
 
 /// Backs up a new cluster with this many rows. Returns its stopped node, and the time of its last state.
