@@ -1248,23 +1248,25 @@ fn first_node_beyond_loopback_grows_only_with_peers() {
     let port = port.rsplit_once(':').expect("a port").1;
     let (first, second) = (format!("192.0.2.1:{port}"), "192.0.2.2:9000");
     let bind = format!("127.0.0.1:{port}");
-    let add = |arguments: &[&str]| {
-        let dir = TempDir::new().expect("there is room");
+    let dir = TempDir::new().expect("there is room");
+    let start = |peers: &[&str]| {
         let node = dq_server::Node::builder(dir.path()).address(&first);
-        let node = match arguments {
+        let node = match peers {
             [] => node,
             peers => node.peers(peers.iter().copied()),
         };
         let bind = dq_server::BindAddr::parse(&bind).expect("an address");
-        let node = node
-            .bind(bind)
+        node.bind(bind)
             .dialer(NoNetwork)
             .start()
-            .expect("it starts");
-        let pool = node.pool("db");
-        pool.cluster().add(2, second, Role::Spare)
+            .expect("it starts")
     };
-    let refusal = add(&[]).expect_err("it has no peers");
+    let add = |node: &dq_server::Node, id| node.pool("db").cluster().add(id, second, Role::Spare);
+    let refusal = add(&start(&[]), 2).expect_err("it has no peers");
     assert_contains!(refusal.to_string(), &format!("--peers {first},{second}"));
-    add(&[&first]).expect("it lists itself");
+    add(&start(&[&first]), 2).expect("it lists itself");
+
+    let node = start(&[]);
+    node.pool("db").cluster().remove(2).expect("it is a member");
+    add(&node, 3).expect("a pair replaces its second member");
 }

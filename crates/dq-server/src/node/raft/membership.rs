@@ -277,10 +277,12 @@ impl Replica {
     }
 
     /// Returns whether this node refuses its first new member. After a recovery, the operator must not be held up.
+    /// Nor must a pair that replaces its second member, so only the configuration of the bootstrap counts.
     fn must_stay_alone(&self) -> bool {
         self.settings.bootstraps_alone
             && self.settings.first_members == 0
             && self.raft.driver.configuration().servers.len() == 1
+            && self.raft.driver.committed_configuration().1 <= 1
             && !self.cluster_id().is_some_and(ClusterId::is_after_recovery)
     }
 
