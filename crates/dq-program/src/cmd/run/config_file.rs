@@ -204,9 +204,10 @@ fn read(run: &Command, given: &ArgMatches, path: &Path) -> Result<Settings, Stri
         let argument = argument(option, name, value.get_ref())
             .map_err(|error| format!("{location}: {name}: {error}"))?;
         settings.locations.push((name.to_owned(), location));
-        let source = given.value_source(option.get_id().as_str());
-        let is_given = matches!(source, Some(CommandLine | EnvVariable));
-        if !is_given {
+        let is_given = |id| matches!(given.value_source(id), Some(CommandLine | EnvVariable));
+        // The packaged file names a secret, which certificates replace.
+        let is_replaced = name == "secret-file" && is_given("tls_cert");
+        if !is_given(option.get_id().as_str()) && !is_replaced {
             settings.arguments.extend(argument.map(OsString::from));
         }
     }
@@ -362,6 +363,14 @@ mod tests {
         assert_eq!(run.peers, ["a:1", "b:2"]);
         assert_eq!((run.busy_timeout_ms, run.memory), (7, Some(4 << 30)));
         assert_eq!((run.rejoin, run.auto_recovery), (true, false));
+    }
+
+    #[test]
+    fn certificates_override_the_secret_of_the_file() {
+        let file = "address = \"10.0.0.1:9000\"\ndir = '/data'\nsecret-file = '/secret'\n";
+        let run = run(file, &["--tls-cert=/c", "--tls-key=/k", "--tls-ca=/a"]).expect("good");
+        let run = format!("{run:?}");
+        assert!(run.contains("\"/c\"") && !run.contains("/secret"), "{run}");
     }
 
     #[test]
