@@ -664,7 +664,7 @@ impl Files {
             client: Arc::new(client),
             trust: Arc::new(Trust::new(
                 Arc::clone(&verifier),
-                previous.map(|it| &*it.trust),
+                previous.map(|it| (&*it.trust, &it.credentials.chain[0])),
             )),
             verifier,
             rejection,
@@ -754,6 +754,23 @@ pub(crate) mod tests {
         let old = tls.server();
         renew(dir.path(), date, date);
         wait_for_reload(&tls, &old);
+    }
+
+    #[test]
+    fn renewal_of_a_shared_certificate_closes_no_connection() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let now = SystemTime::now();
+        renew(dir.path(), now - Duration::from_secs(60), now);
+        let tls = load(dir.path());
+        let old = tls.loaded().credentials.chain.clone();
+        renew(dir.path(), now - Duration::from_secs(60), now);
+        tls.reload();
+        let new = tls.loaded();
+        assert_ne!(new.credentials.chain, old);
+        assert!(
+            !new.trust
+                .withdraws_chain(&old, rustls::pki_types::UnixTime::now())
+        );
     }
 
     #[test]

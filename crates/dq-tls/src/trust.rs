@@ -22,9 +22,15 @@ pub struct Trust {
 }
 
 impl Trust {
-    pub(crate) fn new(verifier: Arc<Verifier>, previous: Option<&Trust>) -> Trust {
-        let has_lost_ca = previous.is_some_and(|it| {
-            it.has_lost_ca || (it.verifier.trusted.iter()).any(|ca| !verifier.trusted.contains(ca))
+    /// `previous` has the trust and our own certificate before a reload.
+    pub(crate) fn new(
+        verifier: Arc<Verifier>,
+        previous: Option<(&Trust, &CertificateDer<'_>)>,
+    ) -> Trust {
+        let has_lost_ca = previous.is_some_and(|(trust, own)| {
+            // The machines renew a shared self-signed certificate one by one, and have only their open connections meanwhile.
+            let is_lost = |ca: &CertificateDer<'_>| ca != own && !verifier.trusted.contains(ca);
+            trust.has_lost_ca || trust.verifier.trusted.iter().any(is_lost)
         });
         Trust {
             verifier,
