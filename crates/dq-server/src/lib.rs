@@ -129,7 +129,7 @@
 //!   no other signal, and raises no `SIGPIPE`. Its threads inherit the signal mask of the thread that starts it, which must not block `SIGBUS`.
 //! - **System calls.** systemd's `SystemCallFilter=@system-service` covers them all. If you also deny `@resources`, add the line
 //!   `SystemCallFilter=setpriority` after that one. The node lowers the priority of slow statements, so without the line, **systemd kills the
-//!   service under load**, long after its start. `ProcSubset=pid` works.
+//!   service under load**, long after its start. `ProcSubset=pid` works. Without a secret, a node on loopback needs `AF_NETLINK`, to ask the kernel who connects.
 //! - **`fork`.** Daemonise before you start the node. A child has none of its threads, so calls that need them fail with `ErrorKind::Closed`.
 //!   Dropping the node there leaves it running in the parent. Starting other programs is safe, and so is changing the working directory.
 //! - **The logger** runs on the node's threads, including its event loop, so it must not block for long or panic. **It must not call the database**,

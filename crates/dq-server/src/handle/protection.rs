@@ -79,7 +79,7 @@ impl NodeBuilder {
         OwnUser::on(ip).map(Some).map_err(|error| {
             StartError::Unprotected(format!(
                 "any user of this machine could read and erase every database, because the kernel does not say who connects \
-                 to {address} ({error})"
+                 to {address} ({error}), which needs Linux and AF_NETLINK"
             ))
         })
     }
