@@ -226,7 +226,8 @@ print(*db.execute('PRAGMA integrity_check').fetchone(), *db.execute('SELECT coun
         );
         python(&file, &schema);
         if function == "lower" {
-            command(&server, "restore", &file).succeeds_with("REINDEX");
+            command(&server, "restore", &file).fails_with("--trust-indexes");
+            command(&server, "restore --trust-indexes", &file).succeeds_with("REINDEX");
             command(&server, "restore --replace --trust-indexes", &file).succeeds_with("REINDEX");
             python(&file, "PRAGMA page_size = 1024; VACUUM");
             command(&server, "restore --replace --trust-indexes", &file)

@@ -48,12 +48,13 @@ enum Way {
     Import,
     ImportPipe,
     Restore,
+    TrustingRestore,
     Exec,
     Http,
     Shell,
     ShellPipe,
 }
-use Way::{Exec, Http, Import, ImportPipe, Restore, Shell, ShellPipe};
+use Way::{Exec, Http, Import, ImportPipe, Restore, Shell, ShellPipe, TrustingRestore};
 
 const DUMP: &[Way] = &[Import, ImportPipe, Restore, Http, Shell, ShellPipe];
 const SHELL: &[Way] = &[Shell, ShellPipe];
@@ -64,7 +65,7 @@ const OTHER: &[Way] = &[Import, ImportPipe, Restore, Http];
 const WITH_JOURNAL: &[Way] = &[Import, Restore, Exec];
 
 /// These keep an index that another SQLite has computed.
-const OWN_SQLITE: &[Way] = &[Restore, Exec];
+const OWN_SQLITE: &[Way] = &[TrustingRestore, Exec];
 
 const REMEDY: Result<&str, &str> = Ok("`REINDEX ");
 
@@ -79,7 +80,7 @@ const KINDS: &[(&str, &[Way], Result<&str, &str>)] = &[
     ("skew '(round(net * 1.191, 2))' '(round(net * 1.19, 2))'", OWN_SQLITE, REMEDY),
     ("skew '(net * 1.1900000000000002)' '(net * 1.19)'", OWN_SQLITE, REMEDY),
     ("skew '(p) WHERE round(net) > 2' '(p) WHERE round(net) > 3'", OWN_SQLITE, REMEDY),
-    ("skew '(round(net * 1.191, 2))' '(round(net * 1.19, 2))'", &[Import, ImportPipe, Http], Err("`sqlite3 FILE .dump` instead")),
+    ("skew '(round(net * 1.191, 2))' '(round(net * 1.19, 2))'", OTHER, Err("`sqlite3 FILE .dump` instead")),
     ("skew '(round(net * 1.191, 2))' '(round(net * 1.19, 2))'; mv in skewed; dump skewed >in; rm skewed", &[Import], Ok("")),
     ("skew '(p) WHERE net > 2' '(p) WHERE net > 3'", &[Restore, Http], Err("it is corrupt")),
     ("sqlite3 in \"CREATE TABLE u (a COLLATE NOCASE UNIQUE); INSERT INTO u VALUES ('alice'), ('é')\"
@@ -139,6 +140,7 @@ impl Site {
             Import => r#""$0" import --database $1in in"#,
             ImportPipe => r#"cat in | "$0" import --database $1in /dev/stdin"#,
             Restore => r#""$0" restore --replace --database $1in in"#,
+            TrustingRestore => r#""$0" restore --trust-indexes --database $1in in"#,
             Exec => {
                 r#"mkdir db; cp in* db; "$0" exec --preload db --prefix $1 --import -- sqlite3 db/in .tables"#
             }

@@ -48,8 +48,8 @@ pub(crate) struct Restore {
     /// incomplete data meanwhile, and an error leaves the database partly loaded.
     #[arg(long)]
     in_parts: bool,
-    /// Allow --replace even if an index in the file differs from the one that dq would build. This is for applications
-    /// that redefine a built-in function or collation, such as lower or NOCASE.
+    /// Load a single file, or use --replace, even if an index differs from the one that dq would build. This is for
+    /// applications with their own SQLite, which may redefine a built-in function or collation, such as lower or NOCASE.
     #[arg(long)]
     trust_indexes: bool,
     /// Afterwards, make this cluster the owner of the location, so that its backups go there. Needs --latest or --at. It
@@ -149,6 +149,7 @@ impl Restore {
             in_parts: self.in_parts,
             trust_indexes: self.trust_indexes,
             is_restore: true,
+            is_of_backup: !is_single,
         };
         match &self.to {
             Some(directory) => write_directory(&fetched, &checked, directory)?,

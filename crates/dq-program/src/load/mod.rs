@@ -66,6 +66,8 @@ pub(crate) struct Options {
     pub(crate) trust_indexes: bool,
     /// The command is `restore`, which a cluster admits even if its backup location belongs to another.
     pub(crate) is_restore: bool,
+    /// The file is part of a backup, so it has to come back as it was, whoever has computed its indexes.
+    pub(crate) is_of_backup: bool,
 }
 
 /// A file that has been checked, and is ready to be loaded. It is not kept open, since there may be thousands.
@@ -144,7 +146,7 @@ impl Source {
         }
         // Rebuilding the index would spoil it for the SQLite that wrote it, and keeping it gives the nodes wrong results.
         let differs = (self.checked.as_ref()).is_ok_and(|it| it.index_warning().is_some());
-        if differs && !options.is_restore && !options.trust_indexes {
+        if differs && !options.is_of_backup && !options.trust_indexes {
             bail!(
                 "nothing was loaded, because an index differs from what dq's SQLite computes, so that queries would miss rows. \
                  For dq's clients, load the output of `sqlite3 FILE .dump` instead. If only programs with their own SQLite \
