@@ -79,7 +79,7 @@ backup:
   encryptTo: []
 
 # Makes `helm install` load the new cluster from the location under `backup`, and take that location over. An upgrade
-# ignores this, and a repeat by Argo CD changes nothing, but fails if `from` has a later state by then.
+# ignores this, and a repeat by Argo CD changes nothing, but fails if the cluster behind `from` is still running.
 # Helm waits for a dependency's restore only with --wait --wait-for-jobs.
 restore:
   enabled: false
