@@ -34,7 +34,7 @@ def _there_and_back(box: Sandbox, release: str, ways: tuple[str, ...], old_value
     # A stricter placement could keep a pod from the machine that has its volume.
     assert "preferredDuringScheduling" in box.run(f"kubectl get statefulset/{release} -o yaml")
     secured = Load(box, ways, secret=f"{release}-secret")
-    helm(upgrade, secured, "closing the cluster")
+    helm(f"{upgrade} --set insecure=false", secured, "closing the cluster")
     assert is_closed()
 
     helm(f"{upgrade} --set insecure=true", secured, "opening the cluster")
