@@ -134,13 +134,9 @@ impl std::error::Error for StartCause {}
 impl fmt::Display for StartError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            StartError::Config(text) | StartError::Foreign(text) => write!(f, "{text}"),
-            StartError::Unprotected(why) => write!(
-                f,
-                "{why}: create a secret with `dq-server secret FILE`, and give it to every instance as DQ_SECRET_FILE \
-                 (NodeBuilder::tls), or accept the risk with DQ_INSECURE=true (NodeBuilder::insecure). A running cluster \
-                 needs both until all its instances and clients have the secret"
-            ),
+            StartError::Config(text)
+            | StartError::Foreign(text)
+            | StartError::Unprotected(text) => write!(f, "{text}"),
             StartError::Directory(cause)
             | StartError::Recover(cause)
             | StartError::Snapshot(cause) => write!(f, "{cause}"),

@@ -69,7 +69,7 @@ impl NodeBuilder {
         };
         let ip = address.ip().to_canonical();
         if !ip.is_loopback() {
-            return Err(StartError::Unprotected(format!(
+            return Err(self.refusal(format!(
                 "anyone who reaches {address} could read and erase every database"
             )));
         }
@@ -77,10 +77,22 @@ impl NodeBuilder {
             return Ok(None);
         }
         OwnUser::on(ip).map(Some).map_err(|error| {
-            StartError::Unprotected(format!(
+            self.refusal(format!(
                 "any user of this machine could read and erase every database, because the kernel does not say who connects \
                  to {address} ({error}), which needs Linux and AF_NETLINK"
             ))
         })
+    }
+
+    /// The remedy is part of the text, because `main` prints an error's `Debug` form. A server names its own options instead.
+    fn refusal(&self, risk: String) -> StartError {
+        if self.serves_all_users {
+            return StartError::Unprotected(risk);
+        }
+        StartError::Unprotected(format!(
+            "{risk}: create a secret with `dq-server secret FILE`, and give it to every instance as DQ_SECRET_FILE \
+             (NodeBuilder::tls), or accept the risk with DQ_INSECURE=true (NodeBuilder::insecure). A running cluster \
+             needs both until all its instances and clients have the secret"
+        ))
     }
 }

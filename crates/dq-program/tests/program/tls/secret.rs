@@ -478,6 +478,7 @@ fn embedded_node_needs_credentials_beyond_loopback() {
         .bind(everywhere);
     let error = builder.clone().start().unwrap_err();
     assert!(matches!(error, StartError::Unprotected(_)));
+    assert_contains!(format!("{error:?}"), "DQ_SECRET_FILE", "DQ_INSECURE=true");
     assert_contains!(error, "dq-server secret", "DQ_INSECURE");
     builder
         .tls(TlsConfig::from_secret(&new_secret()).unwrap())
