@@ -65,10 +65,16 @@ fn undo_a_mistake(site: &Site) {
     site.expect(&copy, &[("10m ago", &time)], &["restored to"]);
     let check = format!("dq-server sql --server 10.0.0.1:9000 --database before -c {COUNT}");
     site.expect(&check, &[], &["2"]);
+    let pipe = "dq-server sql --server 10.0.0.1:9000 --database before -c '.mode insert customer' \
+                -c 'SELECT * FROM customer WHERE id = 2' | dq-server sql --server 10.0.0.1:9000 --database app";
+    site.expect(pipe, &[], &[]);
+    site.aside(&format!("{APP} 'SELECT id * 21 FROM customer'"), "42");
     let example = "2026-12-29T14:03:06.512Z";
     let back = format!("{restore} {example} --database app --replace /mnt/backup");
     site.expect(&back, &[(example, &time)], &[]);
     site.aside(&format!("{APP} {COUNT}"), "2");
+    let delete = r#"dq-server sql --server 10.0.0.1:9000 --database before -c "BEGIN IMMEDIATE; PRAGMA delete_database; COMMIT""#;
+    site.expect(delete, &[], &[]);
 }
 
 /// The new cluster encrypts its backups.
@@ -125,7 +131,7 @@ fn single_backups(site: &Site) {
     let backup = "dq-server backup --server 10.0.0.1:9000,10.0.0.2:9000";
     site.expect(&format!("{backup} /backup/2026-12-18"), &[], &[]);
     site.expect(&format!("{backup} --database app /backup/app.db"), &[], &[]);
-    for database in ["app", "before", "decrypted"] {
+    for database in ["app", "decrypted"] {
         site.aside(
             &format!(
                 "{} 'DROP TABLE IF EXISTS customer'",

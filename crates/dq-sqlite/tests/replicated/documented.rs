@@ -11,6 +11,6 @@ migrate(&mut rusqlite::Connection::open("file:notes?vfs=dq-immediate")?)?; // yo
 drop(guard);
 
 let db = rusqlite::Connection::open("file:notes?vfs=dq")?; // sqlx: "sqlite:notes?vfs=dq"
-db.execute("INSERT INTO note VALUES (?)", ("hello",))?; // returns once a quorum has it on disk
+db.execute("INSERT INTO note VALUES (?)", ("hello",))?; // returns once a majority has it on disk
 node
 }
