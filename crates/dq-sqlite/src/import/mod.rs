@@ -61,7 +61,8 @@ pub fn import(node: &Node, database: &str, path: impl AsRef<Path>) -> Result<boo
     import_or(node, database, path.as_ref(), |why| {
         let message = format!(
             "{why}, and the database {database:?} has no tables: check the path, and start the instance that has the \
-             file first. To start without data, call import_if_present instead"
+             file first. If the cluster has lost its data, run `dq-server run` in place of the service, and restore a backup. To \
+             start without data, call import_if_present instead"
         );
         Err(Error::new(SQLITE_CANTOPEN, message))
     })
