@@ -181,21 +181,6 @@ fn indexes_match_after_each_takeover() {
     }
 }
 
-#[test]
-fn indexes_of_c_dqlite_are_checked_before_any_client_opens_them() {
-    needs!(Kind::C);
-    let mut server = start(Kind::C, Options::default());
-    for database in ["first", "second"] {
-        let create = "CREATE TABLE price (x); CREATE INDEX cents ON price (round(x, 2))";
-        pool([&server], database).run(create);
-    }
-    server.stop().expect("it stops");
-    server.change_kind(Kind::Dq).expect("it is down");
-    lead_again(&mut server);
-    let checks = || server.log().matches("checking its indexes").count();
-    dq_blackbox::testutil::wait_until(dq_blackbox::testutil::TIMEOUT, checks, |it| *it == 2);
-}
-
 /// Snapshots are frequent, and checkpoints wherever dq runs.
 fn with_checkpoints() -> Options {
     let often = ["--snapshot-threshold=8", "--snapshot-trailing=8"];

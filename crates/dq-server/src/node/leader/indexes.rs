@@ -94,31 +94,6 @@ impl Replica {
         is_due
     }
 
-    /// Checks the databases that C dqlite has written one after another, without waiting for a client. A restart from this node's
-    /// own snapshot would forget which they are. The C library needs none of that, since it trusts every header.
-    pub(crate) fn check_next_database_of_c(&mut self) {
-        let is_wanted = self.settings.checks_indexes && !self.settings.follows_c_dqlite;
-        let Some(leader) = self.leadership.leader.as_ref().filter(|_| is_wanted) else {
-            return;
-        };
-        let checks = &leader.index_checks;
-        if checks
-            .values()
-            .any(|it| it.progress == Progress::Rebuilding)
-        {
-            return;
-        }
-        let next = self.databases.by_name.iter().find(|(name, it)| {
-            it.is_last_written_by_c
-                && it.committed.sqlite_version() > 0
-                && !it.committed.holds_nothing()
-                && !checks.contains_key(*name)
-        });
-        if let Some(name) = next.map(|(name, _)| name.clone()) {
-            self.start_index_check(&name, true);
-        }
-    }
-
     /// Makes sure that an index gets its uniqueness back, after a client has met the triggers that stand in for it.
     pub(crate) fn watch_duplicates(&mut self, name: &Bytes) {
         let latest = self
@@ -178,6 +153,5 @@ impl Replica {
         for id in std::mem::take(&mut leader.awaiting_start) {
             self.sessions.wake_by_id(id);
         }
-        self.check_next_database_of_c();
     }
 }

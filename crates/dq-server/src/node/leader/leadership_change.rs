@@ -124,7 +124,6 @@ impl Replica {
         for id in waiting {
             self.sessions.wake_by_id(id);
         }
-        self.check_next_database_of_c();
     }
 
     /// Steps down atomically: drops the leader state and uncommitted versions, and fails the requests in flight.
