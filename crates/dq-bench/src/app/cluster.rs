@@ -5,12 +5,13 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::Arc;
 use std::time::Duration;
 
 use dq_blackbox::faults::namespace::address;
 
 use super::Options;
-use super::delays::{Delayed, MEMORY, SlowSync, SyncCounter};
+use super::delays::{MEMORY, SlowSync, SyncCounter};
 use super::results::Tally;
 use crate::cluster::{Cluster, Member};
 use crate::network::machines::Machines;
@@ -115,7 +116,7 @@ fn build_application(dir: &Path, library: &Path) -> io::Result<PathBuf> {
 
 pub(super) struct Application {
     cluster: Cluster,
-    pub(super) machines: Machines,
+    pub(super) machines: Arc<Machines>,
     pub(super) syncs: SyncCounter,
     acknowledged: usize,
 }
@@ -135,7 +136,7 @@ impl Application {
         }
         Ok(Application {
             cluster,
-            machines,
+            machines: Arc::new(machines),
             syncs,
             acknowledged: 0,
         })
@@ -191,15 +192,5 @@ impl Application {
             return Err(io::Error::other(format!("{lost} updates are lost")));
         }
         Ok(())
-    }
-}
-
-impl Delayed for Application {
-    fn round_trip_us(&self) -> io::Result<f64> {
-        self.machines.round_trip_us()
-    }
-
-    fn calibrate(&self) -> io::Result<()> {
-        self.machines.calibrate()
     }
 }

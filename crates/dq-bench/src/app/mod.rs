@@ -23,11 +23,12 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 use crate::measurements::median;
+use crate::network::delay_check::with_right_delay;
 use crate::network::machines::Machines;
 use crate::rounds::Rounds;
 use crate::{document, in_parallel};
 use cluster::{Application, Programs, Subject};
-use delays::{DELAY_US, SlowSync, with_right_delay};
+use delays::{DELAY_US, SlowSync};
 use results::{Turn, faster, median_of};
 
 /// The libraries, the duration and the output.
@@ -174,8 +175,9 @@ fn compare_transactions(
         .to_owned();
     eprint!("{csv}");
     let measure = |load: Load, at: usize| {
-        let turn = |application: &mut Application| take_turn(application, load, options.duration);
-        let (turn, round_trip_ms) = with_right_delay(&mut applications[at], turn)?;
+        let machines = applications[at].machines.clone();
+        let turn = || take_turn(&mut applications[at], load, options.duration);
+        let (turn, round_trip_ms) = with_right_delay(&*machines, turn)?;
         let line = format!(
             "\"{}\",{},{},{}\n",
             load.label,

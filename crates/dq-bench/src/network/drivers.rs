@@ -8,6 +8,7 @@ use dq_server::ReadMode;
 use rusqlite::{Connection, ErrorCode, TransactionBehavior};
 
 use super::Options;
+use super::delay_check::checked;
 use super::machines::Machines;
 use super::transfers::{self, Api, BALANCE, CREDIT, DEBIT, Instance, SCHEMA};
 use crate::document;
@@ -66,7 +67,11 @@ pub(super) fn measure(options: &Options) -> io::Result<String> {
             ))
         }),
     };
-    let rates = options.rounds.run_loads(&WRITERS, |_| SUBJECTS, turn)?;
+    let rates = options.rounds.run_loads(
+        &WRITERS,
+        |_| SUBJECTS,
+        |writers, subject| checked(&machines, || turn(writers, subject)),
+    )?;
     let mut text = format!(
         "Transfers per second, by the number of writers on each of three machines, {ROUND_TRIP_MS} ms apart. Medians of {} of {} s.\n\n{}",
         options.rounds,

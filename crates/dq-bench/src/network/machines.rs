@@ -2,11 +2,15 @@
 
 use std::io;
 use std::net::UdpSocket;
+use std::process::{Command, Stdio};
+use std::sync::Once;
+use std::thread;
 use std::time::Instant;
 
 use dq_blackbox::faults::namespace::{Namespace, address};
 use dq_blackbox::faults::network::{Network, Rule};
 
+use super::delay_check::Delayed;
 use crate::measurements::median;
 use crate::peers::client::TIMEOUT;
 
@@ -18,6 +22,7 @@ pub(crate) struct Machines {
 
 impl Machines {
     pub(crate) fn new(round_trip_us: u32) -> io::Result<Machines> {
+        keep_cpus_awake();
         let created: io::Result<Vec<_>> = (0..3).map(Namespace::new).collect();
         let explain = |error| format!("network namespaces need root, TUN and `ip`: {error}");
         let created = created.map_err(explain).map_err(io::Error::other)?;
@@ -31,14 +36,6 @@ impl Machines {
         Ok(machines)
     }
 
-    /// Forwarding and timers add time of their own, so this measures that, and delays by so much less.
-    pub(crate) fn calibrate(&self) -> io::Result<()> {
-        self.delay(self.wanted_us);
-        let excess = self.round_trip_us()? - self.wanted_us;
-        self.delay(self.wanted_us - excess);
-        Ok(())
-    }
-
     fn delay(&self, round_trip_us: f64) {
         self.network.set_all(Rule {
             delay_us: (round_trip_us / 2.0) as u64,
@@ -46,7 +43,7 @@ impl Machines {
         });
     }
 
-    /// Moves a machine this far from the others, until the next [`Machines::calibrate`].
+    /// Moves a machine this far from the others, until the next [`Delayed::calibrate`].
     pub(crate) fn move_away(&self, at: usize, round_trip_us: u32) {
         let far = Rule {
             delay_us: u64::from(round_trip_us / 2),
@@ -70,9 +67,23 @@ impl Machines {
             self.network.set(other, at, rule);
         }
     }
+}
+
+impl Delayed for Machines {
+    fn wanted_us(&self) -> f64 {
+        self.wanted_us
+    }
+
+    /// Forwarding and timers add time of their own, so this measures that, and delays by so much less.
+    fn calibrate(&self) -> io::Result<()> {
+        self.delay(self.wanted_us);
+        let excess = self.round_trip_us()? - self.wanted_us;
+        self.delay(self.wanted_us - excess);
+        Ok(())
+    }
 
     /// Measures the median round trip of a datagram.
-    pub(crate) fn round_trip_us(&self) -> io::Result<f64> {
+    fn round_trip_us(&self) -> io::Result<f64> {
         let bind = |at: u8| {
             let namespace = &self.namespaces[usize::from(at)];
             let socket = namespace.within(|| UdpSocket::bind((address(at), 0)))?;
@@ -90,4 +101,20 @@ impl Machines {
         };
         (0..101).map(ping).collect::<io::Result<_>>().map(median)
     }
+}
+
+/// Runs a loop at idle priority on each CPU, until this process ends. A virtual CPU that has halted can take a millisecond to wake up,
+/// depending on its host's load, which would add to each packet's delay.
+fn keep_cpus_awake() {
+    static STARTED: Once = Once::new();
+    let script = format!("while kill -0 {}; do :; done", std::process::id());
+    STARTED.call_once(|| {
+        for _ in 0..thread::available_parallelism().map_or(1, usize::from) {
+            let mut spin = Command::new("chrt");
+            spin.args(["--idle", "0", "sh", "-c", &script]);
+            if let Err(error) = spin.stdout(Stdio::null()).stderr(Stdio::null()).spawn() {
+                eprintln!("chrt: {error}: the simulated delay may be unsteady");
+            }
+        }
+    });
 }

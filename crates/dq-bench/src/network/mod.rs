@@ -3,6 +3,7 @@
 //! Each node has a network namespace, which stands for its machine. A client runs in the namespace of the node that it
 //! uses, so only packets between machines are delayed.
 
+pub(crate) mod delay_check;
 mod drivers;
 pub(crate) mod machines;
 mod postgres;

@@ -11,6 +11,7 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::task::JoinSet;
 
 use super::Options;
+use super::delay_check::checked;
 use super::machines::Machines;
 use crate::measurements::{grouped, median, short};
 use crate::peers::client::{Connection, TIMEOUT};
@@ -89,10 +90,12 @@ fn rates(
             .post(PATH, &format!("{SCHEMA:?}"))?;
         clusters.push(cluster);
     }
-    let rates = options.rounds.run(0..2 + clusters.len(), |at| match at {
-        0 => embedded(&service, Api::Batch, TASKS, options.duration),
-        1 => embedded(&service, Api::Closure, TASKS, options.duration),
-        _ => over_http(&clusters[at - 2], options.duration),
+    let rates = options.rounds.run(0..2 + clusters.len(), |at| {
+        checked(machines, || match at {
+            0 => embedded(&service, Api::Batch, TASKS, options.duration),
+            1 => embedded(&service, Api::Closure, TASKS, options.duration),
+            _ => over_http(&clusters[at - 2], options.duration),
+        })
     })?;
     Ok(rates.into_iter().map(median).collect())
 }

@@ -17,6 +17,7 @@ use tempfile::TempDir;
 
 use crate::document;
 use crate::exec::Exec;
+use crate::network::delay_check::Delayed;
 use crate::network::machines::Machines;
 use crate::peers::product::{Cluster, DQ, Setup};
 use crate::rounds::Rounds;

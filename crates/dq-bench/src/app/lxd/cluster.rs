@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use super::api::{Api, Call};
-use crate::app::delays::{Delayed, MEMORY, SlowSync, SyncCounter};
+use crate::app::delays::{MEMORY, SlowSync, SyncCounter};
 use crate::network::machines::Machines;
 
 const PASSWORD: &str = "only for this benchmark";
@@ -34,7 +34,7 @@ pub(super) struct Library<'a> {
 
 pub(super) struct Lxd {
     daemons: Vec<Daemon>,
-    machines: Machines,
+    pub(super) machines: Machines,
     pub(super) syncs: SyncCounter,
     dir: TempDir,
 }
@@ -209,15 +209,5 @@ impl Lxd {
         let leader = (0..3).find(|&at| has_role(at, "database-leader"));
         let leader = leader.filter(|_| (0..3).all(|at| has_role(at, "database")));
         leader.ok_or_else(|| io::Error::other(format!("not three voters with a leader: {members}")))
-    }
-}
-
-impl Delayed for Lxd {
-    fn round_trip_us(&self) -> io::Result<f64> {
-        self.machines.round_trip_us()
-    }
-
-    fn calibrate(&self) -> io::Result<()> {
-        self.machines.calibrate()
     }
 }

@@ -13,9 +13,10 @@ use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use super::delays::{DELAY_US, SlowSync, with_right_delay};
+use super::delays::{DELAY_US, SlowSync};
 use super::results::{self, Tally, Turn};
 use super::{BOTH_SETTINGS, LEASE, Options, QUORUM, WARM_UP};
+use crate::network::delay_check::with_right_delay;
 use crate::network::machines::Machines;
 use crate::{failover, in_parallel};
 use api::Api;
@@ -42,7 +43,7 @@ pub(super) fn compare(
     // One by one, so that nothing disturbs their calibration.
     let machines = subjects.iter().map(|_| Machines::new(DELAY_US));
     let machines = machines.collect::<io::Result<Vec<_>>>()?;
-    let mut clusters = in_parallel(subjects.iter().zip(machines), |(subject, machines)| {
+    let clusters = in_parallel(subjects.iter().zip(machines), |(subject, machines)| {
         let lxd = Lxd::start(subject.1, slow_sync, machines)?;
         loads::prepare(&lxd.api(lxd.leader()?))?;
         take_turn(&lxd, LOADS[0], WARM_UP)?;
@@ -54,8 +55,8 @@ pub(super) fn compare(
         .to_owned();
     eprint!("{csv}");
     let measure = |load: Load, at: usize| {
-        let turn = |lxd: &mut Lxd| take_turn(lxd, load, options.duration);
-        let (turn, round_trip_ms) = with_right_delay(&mut clusters[at], turn)?;
+        let turn = || take_turn(&clusters[at], load, options.duration);
+        let (turn, round_trip_ms) = with_right_delay(&clusters[at].machines, turn)?;
         let figures = turn.csv(round_trip_ms);
         let line = format!("\"{}\",{},{figures}\n", load.label, subjects[at].0);
         eprint!("{line}");

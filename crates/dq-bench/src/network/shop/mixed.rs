@@ -10,6 +10,7 @@ use dq_blackbox::rng::Rng;
 use super::{Caller, Machines, Options, SUBJECTS, Shop, Subject};
 use crate::document;
 use crate::measurements::{median, short};
+use crate::network::delay_check::{Delayed, checked};
 
 const WRITES_PER_SECOND: u32 = 500;
 
@@ -116,8 +117,19 @@ pub(super) fn measure<'s>(
         request: Caller::page,
         interval: PAGE_INTERVAL,
     };
-    let mut row = |label: &str, at, request, background| {
-        let measure = |it| shop.beside((it, at, request), background, options.duration, random);
+    let mut row = |label: &str, at, request, background, far: Option<usize>| {
+        let measure = |it| {
+            checked(machines, || {
+                if let Some(far) = far {
+                    machines.move_away(far, FAR_MS * 1000);
+                }
+                let times = shop.beside((it, at, request), background, options.duration, random);
+                if far.is_some() {
+                    machines.calibrate()?;
+                }
+                times
+            })
+        };
         let times = options.rounds.run(SUBJECTS, measure)?;
         let cells = times.iter().map(|rounds| short(median(rounds.concat())));
         io::Result::Ok(document::row(&format!("{label} (ms)"), cells))
@@ -126,13 +138,11 @@ pub(super) fn measure<'s>(
     for (machine, at) in [("a follower's", follower), ("the leader's", leader)] {
         let label =
             format!("A page on {machine} machine, beside {WRITES_PER_SECOND} updates a second");
-        text += &row(&label, at, Caller::page as Request<'s>, &writers)?;
+        text += &row(&label, at, Caller::page as Request<'s>, &writers, None)?;
     }
     let label = "An update on the leader's machine, while all machines read";
-    text += &row(label, leader, Caller::update, &readers)?;
-    machines.move_away(follower, FAR_MS * 1000);
+    text += &row(label, leader, Caller::update, &readers, None)?;
     let label = format!("The same, with one machine {FAR_MS} ms away");
-    text += &row(&label, leader, Caller::update, &readers)?;
-    machines.calibrate()?;
+    text += &row(&label, leader, Caller::update, &readers, Some(follower))?;
     Ok(text)
 }

@@ -17,6 +17,7 @@ use dq_client::{Config, MemStore, Role};
 use dq_server::{Node, ReadMode};
 use rusqlite::{Connection, params_from_iter};
 
+use super::delay_check::checked;
 use super::machines::Machines;
 use super::transfers::{self, Instance};
 use super::{Options, postgres};
@@ -288,12 +289,20 @@ pub(super) fn measure(options: &Options, programs: &postgres::Programs) -> io::R
     let times = rounds.run_loads(
         &[(leader + 1) % 3, leader],
         |_| SUBJECTS,
-        |at, subject| shop.latencies(subject, at, duration, &mut random),
+        |at, subject| {
+            checked(&machines, || {
+                shop.latencies(subject, at, duration, &mut random)
+            })
+        },
     )?;
     let rates = rounds.run_loads(
         &[1, 16],
         |_| SUBJECTS,
-        |writers, subject| shop.rate(subject, writers, duration, &mut random),
+        |writers, subject| {
+            checked(&machines, || {
+                shop.rate(subject, writers, duration, &mut random)
+            })
+        },
     )?;
     let mixed = mixed::measure(&shop, &machines, leader, options, &mut random)?;
     SUBJECTS.into_iter().try_for_each(|it| shop.verify(it))?;
