@@ -89,7 +89,7 @@ impl Bypasses {
         for (path, stamp) in scan(&self.directory, nested_max) {
             let seen = before.get(&path);
             let seen = seen.filter(|it| it.stamp.identity == stamp.identity);
-            // A process that `exec` has not started may keep a database in a subdirectory too.
+            // A process that `exec` has not started may keep a database or a backup here too.
             let is_open = || {
                 path.metadata()
                     .is_ok_and(|it| holds_open(it.dev(), it.ino()))
@@ -107,7 +107,7 @@ impl Bypasses {
             let is_suspect = if has_ended {
                 has_commits || is_new && is_at_top || !is_used && (is_new || has_changed)
             } else {
-                !is_used && (has_commits || is_new && is_at_top)
+                !is_used && (has_commits || is_new && is_at_top && is_open())
             };
             if is_logging || is_suspect {
                 bail!(

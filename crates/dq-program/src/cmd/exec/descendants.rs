@@ -48,6 +48,7 @@ pub(super) fn is_descendant(thread: u32) -> bool {
 
 /// Returns whether a process below this one has the file with this inode open.
 pub(super) fn holds_open(device: u64, inode: u64) -> bool {
+    // A process may have exited meanwhile, or belong to another user. Its commits still give it away.
     let descriptors = |it: Task| fs::read_dir(format!("/proc/{}/fd", it.id)).ok();
     let all = descendants().into_iter().filter_map(descriptors).flatten();
     all.filter_map(|it| fs::metadata(it.ok()?.path()).ok())

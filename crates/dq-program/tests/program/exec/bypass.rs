@@ -54,7 +54,11 @@ fn running_program_is_ended() {
     needs!("sqlite3");
     let server = testutil::single(&[]);
     let holds_wal = "(echo 'INSERT INTO t VALUES (1);'; cat) | LD_PRELOAD= sqlite3 db/sub/logged";
-    for script in [write("new"), format!("{USE_DQ}; {holds_wal}")] {
+    for script in [
+        format!("while {}; do sleep 0.3; done", write("new")),
+        "(echo 'CREATE TABLE t (n);'; cat) | LD_PRELOAD= sqlite3 db/new".to_owned(),
+        format!("{USE_DQ}; {holds_wal}"),
+    ] {
         let machine = machine(&server);
         let mut running = Running::start(machine.sh(&[], &format!("{script}; read end")));
         running.expect(MESSAGE);
@@ -89,6 +93,20 @@ fn database_of_another_process_does_not_end_the_program() {
     other
         .execute("INSERT INTO t VALUES (1)", ())
         .expect("written");
+    running.send("");
+    running.expect("alive");
+}
+
+#[test]
+#[ignore = "needs sqlite3 and FUSE"]
+fn backup_of_another_process_does_not_end_a_program_before_its_first_open() {
+    needs!("sqlite3");
+    let server = testutil::single(&[]);
+    let machine = machine(&server);
+    let script = "echo ready; read _; sleep 3; echo alive; read _";
+    let mut running = Running::start(machine.sh(&[], script));
+    running.expect("ready");
+    fs::copy(machine.path("sub/plain"), machine.path("app.bak")).expect("copied");
     running.send("");
     running.expect("alive");
 }
