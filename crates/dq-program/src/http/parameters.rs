@@ -70,13 +70,13 @@ impl Parameters {
         self.get(name).is_some()
     }
 
-    /// Checks that dq or rqlite defines every name.
+    /// Checks that dq or rqlite defines every name that matters.
     ///
     /// # Errors
     /// A name is unknown.
-    pub(super) fn check_names(&self) -> Result<(), Failure> {
+    pub(super) fn check_names(&self, matters: impl Fn(&str) -> bool) -> Result<(), Failure> {
         let mut names = self.0.iter().map(|(name, _)| name.as_str());
-        let Some(name) = names.find(|name| !KNOWN.contains(name)) else {
+        let Some(name) = names.find(|name| !KNOWN.contains(name) && matters(name)) else {
             return Ok(());
         };
         Err(Failure::bad(format!(

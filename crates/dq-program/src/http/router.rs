@@ -186,10 +186,14 @@ impl Router {
                 "unknown parameter `database`: select the database with `db=NAME`; nothing was done",
             ));
         }
-        // A misspelt `transaction` or `db` would change what is written or backed up. Queries ignore it, as in rqlite.
-        if handler.may_write() || matches!(handler, Handler::Backup) {
-            parameters.check_names()?;
-        }
+        // A misspelt `transaction` or `db` would change what is written or backed up. Queries ignore other unknown names, as in
+        // rqlite, because browsers add some to get around caches.
+        let is_strict = handler.may_write() || matches!(handler, Handler::Backup);
+        let may_mean_db = |name: &str| {
+            let name = name.to_lowercase();
+            handler.uses_database() && (name.starts_with("db") || name.starts_with("database"))
+        };
+        parameters.check_names(|name| is_strict || may_mean_db(name))?;
         let handled = pin!(self.dispatch(handler, (&parts, body), &parameters, access, client));
         match handler {
             // These have to say whether they may have written.

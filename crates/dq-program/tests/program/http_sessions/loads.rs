@@ -74,7 +74,7 @@ fn parameter_database_must_name_the_database_in_use() {
 }
 
 #[test]
-fn unknown_parameter_is_refused_by_routes_that_write_or_back_up() {
+fn unknown_parameter_is_refused_where_it_could_change_the_result() {
     let (server, http) = start(1);
     pool([&server], "app").run("CREATE TABLE mine AS SELECT 7");
     let json = r#"["DELETE FROM mine"]"#;
@@ -84,6 +84,8 @@ fn unknown_parameter_is_refused_by_routes_that_write_or_back_up() {
         ("POST", "/db/request?Transaction", json, "Transaction"),
         ("POST", "/db/load?bd=other", "DELETE FROM mine", "bd"),
         ("GET", "/db/backup?dbname=other", "", "dbname"),
+        ("GET", "/db/query?q=SELECT+1&DB=other", "", "DB"),
+        ("GET", "/db/query?q=SELECT+1&db_name=other", "", "db_name"),
         ("POST", "/leader?id=2", "", "id"),
         ("DELETE", "/remove?dry_run", r#"{"id": "2"}"#, "dry_run"),
     ] {
