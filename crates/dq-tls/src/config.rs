@@ -55,7 +55,7 @@ struct State {
     fingerprint: Fingerprint,
     /// The state of the files that a warning was last logged for. They are still retried, because a certificate may
     /// become valid later.
-    refused: Option<Fingerprint>,
+    refused: Option<(Fingerprint, String)>,
     checked_at: Instant,
     expiry: ExpiryTracker,
 }
@@ -408,6 +408,12 @@ impl TlsConfig {
         self.state().expiry.expiries()
     }
 
+    /// Returns why the files that are there now are not in use, if they are not.
+    #[doc(hidden)]
+    pub fn reload_failure(&self) -> Option<String> {
+        self.state().refused.as_ref().map(|(_, why)| why.clone())
+    }
+
     /// Returns the most recent valid content of the files.
     fn loaded(&self) -> Arc<Loaded> {
         Arc::clone(&self.state().loaded)
@@ -420,6 +426,8 @@ impl TlsConfig {
             let fingerprint = self.0.files.fingerprint();
             if fingerprint != state.fingerprint {
                 state.read(&self.0.files, fingerprint);
+            } else {
+                state.refused = None;
             }
             for warning in state.expiry.warnings(SystemTime::now()) {
                 log::warn!("{warning}");
@@ -448,13 +456,13 @@ impl State {
                 self.refused = None;
             }
             Err(error) => {
-                if self.refused != Some(fingerprint) {
+                if self.refused.as_ref().is_none_or(|it| it.0 != fingerprint) {
                     log::warn!(
                         "cannot use the new certificates, the old ones stay in use: {error}"
                     );
                     self.read_revocations(files);
                 }
-                self.refused = Some(fingerprint);
+                self.refused = Some((fingerprint, error.to_string()));
             }
         }
     }

@@ -148,6 +148,9 @@ pub struct HostReport {
     /// The number of open connections without TLS; only from a node that has credentials and still accepts those.
     #[prost(uint64, optional, tag = "14")]
     pub plain_connections: Option<u64>,
+    /// Why the node cannot use its changed secret or certificates, so that it still accepts the old ones.
+    #[prost(string, optional, tag = "15")]
+    pub reload_failure: Option<String>,
 }
 
 /// The backup options of a node. All have their default values if it makes no backups.

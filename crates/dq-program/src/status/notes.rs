@@ -41,6 +41,7 @@ impl Report {
                 stopped_clock(seen),
                 self.second_cluster(seen),
                 host.and_then(plain_connections),
+                host.and_then(old_credentials),
             ];
             for note in of_member.into_iter().flatten() {
                 notes.push(format!("{}: {note}", name(seen)));
@@ -301,6 +302,13 @@ fn plain_connections(host: &HostReport) -> Option<String> {
             "it still accepts connections without TLS, and has {count}: give all nodes and clients their credentials"
         ),
     })
+}
+
+fn old_credentials(host: &HostReport) -> Option<String> {
+    let why = host.reload_failure.as_ref()?;
+    Some(format!(
+        "it still accepts its old secret or certificates, because it cannot use the new ones: {why}"
+    ))
 }
 
 fn old_certificate(host: &HostReport, now: SystemTime) -> Option<String> {

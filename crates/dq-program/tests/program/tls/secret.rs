@@ -281,6 +281,26 @@ fn secret_is_withdrawn_even_by_a_file_that_all_users_can_read() {
 }
 
 #[test]
+fn status_names_a_node_that_keeps_its_old_secret() {
+    let dir = TempDir::new().unwrap();
+    let secret = new_secret();
+    let (file, own) = (write(&dir, "secret", &secret), write(&dir, "own", &secret));
+    let server = start(Kind::Dq, options(1, &file));
+    let is_named = || {
+        let mut status = dq_server(["status", "--server", server.address(), "--secret-file"]);
+        status
+            .arg(&own)
+            .outcome()
+            .1
+            .contains("still accepts its old secret")
+    };
+    write(&dir, "secret", "cut off");
+    wait_for("the failure is reported", is_named);
+    write(&dir, "secret", &secret);
+    wait_for("the report has ended", || !is_named());
+}
+
+#[test]
 fn rotation_breaks_no_transaction_of_a_pool_or_a_proxy() {
     let dir = TempDir::new().unwrap();
     let (old, new) = (new_secret(), new_secret());

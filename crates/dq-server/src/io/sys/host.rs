@@ -92,6 +92,7 @@ impl Host {
             report.certificate = Some(first.file.display().to_string());
             report.certificate_expires = Some(unix_seconds(first.at));
         }
+        report.reload_failure = self.tls.as_ref().and_then(TlsConfig::reload_failure);
         let allows_plain = self.tls.as_ref().is_some_and(TlsConfig::allows_plain);
         report.plain_connections = allows_plain.then(|| Arc::strong_count(&self.plain) as u64 - 1);
         report.damaged_pages = self.damaged_pages.load(Ordering::Relaxed);
