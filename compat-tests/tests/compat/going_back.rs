@@ -2,6 +2,7 @@
 
 use std::fs;
 
+use dq_blackbox::program::{Run, dq_server, sqlite3};
 use dq_blackbox::servers::{Kind, Options, Server};
 use dq_blackbox::testutil::*;
 use dq_blackbox::wire::{self, Wire};
@@ -42,6 +43,8 @@ fn wait_for_snapshot(server: &Server) {
 fn restart_and_stop(server: &mut Server) {
     server.change_kind(Kind::Dq).expect("it is down");
     lead_again(server);
+    // It names itself as the leader before it has caught up.
+    run(server, &["PRAGMA user_version"]);
     server.stop().expect("it stops");
 }
 
@@ -179,6 +182,27 @@ fn indexes_match_after_each_takeover() {
         // These rows fit into the pages that are there, so C dqlite does not write the header.
         run(&server, &[fill]);
     }
+}
+
+#[test]
+fn restore_is_chunked_so_that_it_holds_up_no_heartbeat() {
+    needs!(Kind::C, "sqlite3");
+    let dir = tempfile::tempdir().expect("a directory");
+    let file = dir.path().join("db");
+    let fill = "CREATE TABLE t AS SELECT 0 AS n; CREATE TABLE big AS SELECT zeroblob(17 << 20)";
+    sqlite3(&file, fill);
+    let mut server = node_with(&[]);
+    let last_index = || {
+        let status = cluster([&server]).status_at(server.address());
+        status.expect("it responds").expect("it is dq").last_index
+    };
+    let before = last_index();
+    dq_server(["restore", "--server", server.address()])
+        .arg(&file)
+        .succeeds();
+    assert!(last_index() >= before + 5);
+    server.stop().expect("it stops");
+    go_back(&mut server);
 }
 
 /// Snapshots are frequent, and checkpoints wherever dq runs.

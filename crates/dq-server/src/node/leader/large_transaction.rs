@@ -33,6 +33,10 @@ use crate::node::databases::base_id;
 use crate::node::sessions::connection::{Conn, ConnId};
 use crate::node::{Leadership, Replica, ruled_out};
 
+/// The largest entry that replaces a whole database, as a restore does. Publishing an entry holds up the heartbeats, so a leader with
+/// little CPU time would be deposed at each attempt, and unlike other transactions, this one cannot be split by its user.
+const LOAD_BYTES_MAX: usize = 16 << 20;
+
 /// A transaction that is replicated as several entries, or that waits for room in the budget.
 #[derive(Debug)]
 pub(crate) struct LargeTransaction {
@@ -157,7 +161,10 @@ impl Replica {
         let size = write_set.pages.len() * PAGE_SIZE;
         let is_presumed =
             |id| size > self.settings.entry_bytes_safe || self.raft.members.on_dq.contains(&id);
-        let fits = size <= self.settings.chunks_above
+        let is_large_load = size > LOAD_BYTES_MAX
+            && write_set.pages.len() == write_set.page_count as usize
+            && !self.settings.follows_c_dqlite;
+        let fits = size <= self.settings.chunks_above && !is_large_load
             || size <= self.settings.entry_bytes_max
                 && self.raft.driver.objects_to_pieces(is_presumed).is_some();
         !fits
