@@ -12,7 +12,7 @@ pub use crate::scheduled::{
     check_tick_interval,
 };
 pub use crate::selection::is_user_data;
-pub use crate::stored::{Fetched, Files, Stored, file_name, quoted};
+pub use crate::stored::{Fetched, Files, Provenance, Stored, file_name, quoted};
 pub use crate::write::{BackupDir, Content, Written, file_pages, write_file};
 
 /// Checks the settings as a start does, for a node that has not started yet.

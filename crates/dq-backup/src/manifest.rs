@@ -33,6 +33,9 @@ pub struct Manifest {
     /// The [tenure](crate::scheduled::Owner::tenure) of the cluster that has made a scheduled backup.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) owner: Option<String>,
+    /// The databases come from C dqlite, whose SQLite has computed their indexes.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) c_dqlite: bool,
     #[serde(flatten)]
     pub(crate) packing: Packing,
     /// Its databases.
@@ -62,6 +65,7 @@ impl Manifest {
             changes: None,
             index: None,
             owner: None,
+            c_dqlite: false,
             files: Vec::new(),
         }
     }

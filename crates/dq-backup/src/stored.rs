@@ -54,8 +54,22 @@ pub struct Fetched {
     pub files: Files,
     /// The time of their state, if it was chosen with `--latest` or `--at`.
     pub time: Option<Time>,
+    /// Who has written them.
+    pub provenance: Provenance,
     /// Holds the files, unless they are the backup's own.
     temporary: Option<StagingDir>,
+}
+
+/// Who has written a database file, which tells whose SQLite has computed its indexes.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Provenance {
+    /// A file without a manifest.
+    #[default]
+    Unknown,
+    /// A backup of dq, whose databases have to come back as they were.
+    Dq,
+    /// A backup of C dqlite.
+    CDqlite,
 }
 
 impl Fetched {
@@ -64,8 +78,13 @@ impl Fetched {
         Fetched {
             files,
             time: None,
+            provenance: Provenance::Unknown,
             temporary,
         }
+    }
+
+    pub(crate) fn of(self, provenance: Provenance) -> Fetched {
+        Fetched { provenance, ..self }
     }
 
     /// Moves one of the files to a new path. The backup's own are copied.
@@ -209,7 +228,13 @@ impl Stored {
 
     /// Returns the selected databases, or all if none is selected, once each of them has been verified.
     pub fn fetch(&self, selected: &[String], keys: &Identities) -> Result<Fetched> {
-        let Some(Manifest { files, packing, .. }) = self.manifest()? else {
+        let Some(Manifest {
+            files,
+            packing,
+            c_dqlite,
+            ..
+        }) = self.manifest()?
+        else {
             return self.fetch_unverified(selected);
         };
         if selected.is_empty() {
@@ -218,7 +243,12 @@ impl Stored {
         let named = files.into_iter().map(|file| (file.database(), file));
         let chosen = self.select(named.collect(), selected)?.into_iter();
         let records: Vec<Record> = chosen.map(|(_, record)| record).collect();
-        self.fetch_records(&records, &packing, keys)
+        let provenance = if c_dqlite {
+            Provenance::CDqlite
+        } else {
+            Provenance::Dq
+        };
+        Ok(self.fetch_records(&records, &packing, keys)?.of(provenance))
     }
 
     /// Returns these databases of the manifest, once each of them has been verified.

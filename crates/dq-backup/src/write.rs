@@ -84,6 +84,12 @@ impl BackupDir {
         })
     }
 
+    /// Records whether the databases come from C dqlite.
+    pub fn of_c_dqlite(mut self, is_of_c: bool) -> BackupDir {
+        self.manifest.c_dqlite = is_of_c;
+        self
+    }
+
     /// Gives the files names that object stores can hold.
     pub(crate) fn for_object_store(mut self) -> BackupDir {
         self.naming = file_names::object;

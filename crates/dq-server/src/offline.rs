@@ -41,6 +41,8 @@ pub struct Contents {
     pub databases: Databases,
     /// A warning if the log is known to be incomplete, meaning that acknowledged writes may be missing.
     pub missing: Option<String>,
+    /// dq has never run on the directory.
+    pub is_of_c: bool,
 }
 
 /// Returns the databases in a stopped node's directory, with every log entry applied. The last entries may never have
@@ -189,7 +191,12 @@ fn read_with<D: Disk>(
         databases.clone_from(&initial);
     }
     databases.retain(|(_, version)| !version.is_empty_database());
-    Ok(Contents { databases, missing })
+    let is_of_c = matches!(identity::read(disk), Ok(None));
+    Ok(Contents {
+        databases,
+        missing,
+        is_of_c,
+    })
 }
 
 /// Returns the name of the database that an entry changes.

@@ -16,7 +16,7 @@ use crate::encryption::Identities;
 use crate::files::{StagingDir, at};
 use crate::is_selected;
 use crate::store::{Unavailable, failed_at};
-use crate::stored::{Fetched, quoted};
+use crate::stored::{Fetched, Provenance, quoted};
 use crate::write::{JOURNAL_MODE_AT, ROLLBACK_JOURNAL};
 use crate::{Result, progress, temporary};
 
@@ -175,7 +175,7 @@ impl Copies {
             })?;
             files.push((name, path));
         }
-        Ok(Fetched::new(files, Some(self.directory)))
+        Ok(Fetched::new(files, Some(self.directory)).of(Provenance::Dq))
     }
 }
 

@@ -157,7 +157,7 @@ impl Backup {
                 .collect(),
             names => names.iter().map(|name| name.clone().into_bytes()).collect(),
         };
-        let mut directory = BackupDir::create(&self.path)?;
+        let mut directory = BackupDir::create(&self.path)?.of_c_dqlite(source.is_of_c());
         let (mut written, mut corrupt, mut unread) = (0, 0, Vec::new());
         for name in &listed {
             let text = String::from_utf8_lossy(name);
@@ -327,6 +327,16 @@ impl Opened {
         match self {
             Opened::Cluster(_) => None,
             Opened::Directory(contents, _) => contents.missing.as_deref(),
+        }
+    }
+
+    fn is_of_c(&self) -> bool {
+        match self {
+            // Only dq can list its databases.
+            Opened::Cluster(cluster) => {
+                (cluster.database_names()).is_err_and(|it| it.kind() == ErrorKind::Protocol)
+            }
+            Opened::Directory(contents, _) => contents.is_of_c,
         }
     }
 

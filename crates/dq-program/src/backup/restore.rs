@@ -8,8 +8,8 @@ use std::time::Duration;
 use clap::{ArgGroup, Args};
 use dq_backup::internals::store::{self, Entry};
 use dq_backup::internals::{
-    BackupDir, Download, Fetched, Files, History, Identities, Stored, TakeOver, Time, file_name,
-    file_names, is_user_data, quoted, replay,
+    BackupDir, Download, Fetched, Files, History, Identities, Provenance, Stored, TakeOver, Time,
+    file_name, file_names, is_user_data, quoted, replay,
 };
 use dq_client::{Cluster, Connection};
 
@@ -48,7 +48,7 @@ pub(crate) struct Restore {
     /// incomplete data meanwhile, and an error leaves the database partly loaded.
     #[arg(long)]
     in_parts: bool,
-    /// Load a single file, or use --replace, even if an index differs from the one that dq would build. This is for
+    /// Load files without a manifest, or use --replace, even if an index differs from the one that dq would build. This is for
     /// applications with their own SQLite, which may redefine a built-in function or collation, such as lower or NOCASE.
     #[arg(long)]
     trust_indexes: bool,
@@ -149,7 +149,7 @@ impl Restore {
             in_parts: self.in_parts,
             trust_indexes: self.trust_indexes,
             is_restore: true,
-            is_of_backup: !is_single,
+            provenance: fetched.provenance,
         };
         match &self.to {
             Some(directory) => write_directory(&fetched, &checked, directory)?,
@@ -396,7 +396,9 @@ fn warn(name: &[u8], source: &Source) {
 
 /// Puts the files into a new directory, which is then a backup like any other.
 fn write_directory(fetched: &Fetched, checked: &[Checked<'_>], path: &Path) -> Result<()> {
-    let (mut directory, mut lines) = (BackupDir::create(path)?, String::new());
+    let mut directory =
+        BackupDir::create(path)?.of_c_dqlite(fetched.provenance == Provenance::CDqlite);
+    let mut lines = String::new();
     for Checked { name, source, .. } in checked {
         warn(name, source);
         let text = printable(&String::from_utf8_lossy(name));
@@ -431,7 +433,9 @@ pub(crate) fn load(
     source: &Source,
     options: Options,
 ) -> Result<Counts> {
-    warn(database, source);
+    if !source.is_reindexed(options) {
+        warn(database, source);
+    }
     // A large load is the very thing that can make a busy leader miss its heartbeats.
     let mut repeats = if options.in_parts { 0 } else { REPEATS_MAX };
     loop {

@@ -29,7 +29,7 @@ use std::fmt;
 use std::fs::File;
 use std::path::Path;
 
-use dq_backup::internals::Download;
+use dq_backup::internals::{Download, Provenance};
 use dq_client::{ErrorKind, Outcome, Session};
 use dq_vfs::Vfs;
 use dq_wire::codes::FULL;
@@ -66,8 +66,8 @@ pub(crate) struct Options {
     pub(crate) trust_indexes: bool,
     /// The command is `restore`, which a cluster admits even if its backup location belongs to another.
     pub(crate) is_restore: bool,
-    /// The file is part of a backup, so it has to come back as it was, whoever has computed its indexes.
-    pub(crate) is_of_backup: bool,
+    /// Decides what happens to an index that differs from what the nodes compute.
+    pub(crate) provenance: Provenance,
 }
 
 /// A file that has been checked, and is ready to be loaded. It is not kept open, since there may be thousands.
@@ -145,8 +145,10 @@ impl Source {
             );
         }
         // Rebuilding the index would spoil it for the SQLite that wrote it, and keeping it gives the nodes wrong results.
-        let differs = (self.checked.as_ref()).is_ok_and(|it| it.index_warning().is_some());
-        if differs && !options.is_of_backup && !options.trust_indexes {
+        if self.has_other_index()
+            && options.provenance == Provenance::Unknown
+            && !options.trust_indexes
+        {
             bail!(
                 "nothing was loaded, because an index differs from what dq's SQLite computes, so that queries would miss rows. \
                  For dq's clients, load the output of `sqlite3 FILE .dump` instead. If only programs with their own SQLite \
@@ -247,6 +249,18 @@ impl Source {
             && Image::of(&mut self.open()?, &self.input.path, false)?.equals(download)?)
     }
 
+    fn has_other_index(&self) -> bool {
+        (self.checked.as_ref()).is_ok_and(|it| it.index_warning().is_some())
+    }
+
+    /// Returns whether the nodes compute the indexes again. All clients of C dqlite send SQL, so none has a SQLite of its own.
+    pub(crate) fn is_reindexed(&self, options: Options) -> bool {
+        options.provenance == Provenance::CDqlite
+            && !options.trust_indexes
+            && self.has_other_index()
+            && !self.has_other_order()
+    }
+
     fn has_other_order(&self) -> bool {
         self.checked.as_ref().is_ok_and(|it| it.has_other_order)
     }
@@ -271,6 +285,9 @@ impl Source {
         }
         if self.form == Form::Built && by_pages::are_forbidden(session) {
             bail!("only an admin may send pages");
+        }
+        if self.is_reindexed(options) {
+            bail!("C dqlite has computed an index differently, which --trust-indexes would keep");
         }
         if must_index && by_sql::is_possible(file, session)? {
             bail!("the node has to compute its indexes");
