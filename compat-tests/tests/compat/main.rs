@@ -7,6 +7,7 @@ mod conformance;
 mod differential;
 mod durability;
 mod going_back;
+mod indexes;
 mod load;
 mod mixed;
 mod page_deltas;

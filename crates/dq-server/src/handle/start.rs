@@ -22,6 +22,7 @@ use crate::io::disk::checkpoint::Checkpoints;
 use crate::io::disk::log_writer::LogWriterThread;
 use crate::io::disk::snapshot_transfer::Receiver;
 use crate::io::disk::storage::Log;
+use crate::io::disk::written_by_c;
 use crate::io::event_loop::watchdog::Watchdog;
 use crate::io::event_loop::{EventLoop, Parts, WAKER};
 use crate::io::mailbox::Mailbox;
@@ -334,7 +335,8 @@ impl NodeBuilder {
             process: candidate.process,
             ..self.settings.clone()
         };
-        let (machine, writer) = loaded.machine(settings, vfs.clone(), fresh);
+        let (mut machine, writer) = loaded.machine(settings, vfs.clone(), fresh);
+        machine.recall_written_by_c(&written_by_c::read(dir.disk()));
         Ok(Prepared {
             machine,
             vfs,

@@ -253,6 +253,7 @@ impl Replica {
         self.confirm_reads();
         self.purge_deltas_if_due();
         self.erase_if_due();
+        self.check_next_database_of_c();
         self.drive();
         self.resume_dumps();
         self.resume_changes();

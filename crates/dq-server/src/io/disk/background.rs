@@ -21,6 +21,7 @@ use super::log_writer::{LogQueue, LogWriterThread};
 use super::page_loader::PageLoader;
 use super::snapshot_transfer::OutgoingSnapshot;
 use super::storage::{self, write_snapshot_or_checkpoint};
+use super::written_by_c;
 use crate::io::mailbox::{Mail, Mailbox};
 use crate::io::peer::stream::Peers;
 use crate::io::sys::host::Host;
@@ -28,6 +29,7 @@ use crate::io::sys::threads;
 use crate::node::Input;
 use crate::node::databases::apply::Databases;
 use crate::node::databases::going_back::FinalSnapshot;
+use crate::node::leader::indexes::WrittenByC;
 
 /// An unused log reader closes its segments after this long, so that their space is freed when they are deleted.
 const READER_IDLE: Duration = Duration::from_secs(5);
@@ -40,7 +42,7 @@ pub(crate) struct Background {
     compression: Compression,
     space: Arc<SnapshotSpace>,
     mailbox: Mailbox,
-    work: Option<Sender<(Box<SnapshotMeta>, Databases)>>,
+    work: Option<Sender<(Box<SnapshotMeta>, Databases, WrittenByC)>>,
     thread: Option<JoinHandle<()>>,
     /// The log reader thread, started the first time a follower lags.
     reads: Option<(Sender<LogRange>, JoinHandle<()>)>,
@@ -68,13 +70,14 @@ impl Background {
         mailbox: Mailbox,
     ) -> io::Result<Background> {
         dq_vfs::free_in_background();
-        let (work, queue) = unbounded::<(Box<SnapshotMeta>, Databases)>();
+        let (work, queue) = unbounded::<(Box<SnapshotMeta>, Databases, WrittenByC)>();
         let (target, lent, reports) = (disk.clone(), space.clone(), mailbox.clone());
         let keeper = checkpoints.clone();
         let scrubber = FileScrubber::new(disk.clone(), log.clone(), host.clone(), mailbox.clone());
         let scrubber = Arc::new(scrubber);
         let thread = threads::spawn("dq-snapshot", &mailbox, move || {
-            for (meta, databases) in queue {
+            for (meta, databases, of_c) in queue {
+                written_by_c::store(&target, &of_c);
                 // The versions are dropped before reporting, so their memory is already free when the report arrives.
                 let (to, report) = ((&target, &*keeper), |input| reports.report(input));
                 match write_snapshot_or_checkpoint(to, meta, databases, compression, &lent, report)
@@ -154,10 +157,10 @@ impl Background {
     }
 
     /// Queues a snapshot; the node requests one at a time.
-    pub(crate) fn snapshot(&self, meta: Box<SnapshotMeta>, databases: Databases) {
+    pub(crate) fn snapshot(&self, meta: Box<SnapshotMeta>, databases: Databases, of_c: WrittenByC) {
         if let Some(work) = &self.work {
             // The thread lives as long as the sender.
-            let _ = work.send((meta, databases));
+            let _ = work.send((meta, databases, of_c));
         }
     }
 
@@ -169,10 +172,12 @@ impl Background {
         let FinalSnapshot {
             meta,
             databases,
+            of_c,
             trailing,
         } = snapshot;
         let index = meta.index;
         log::info!("writing snapshot {index} before stopping");
+        written_by_c::store(&self.disk, &of_c);
         let to = (&self.disk, &*self.checkpoints);
         let written =
             write_snapshot_or_checkpoint(to, meta, databases, self.compression, &self.space, drop);

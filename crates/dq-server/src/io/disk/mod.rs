@@ -13,3 +13,4 @@ pub mod snapshot;
 pub mod snapshot_transfer;
 pub mod storage;
 mod uncached;
+pub(crate) mod written_by_c;

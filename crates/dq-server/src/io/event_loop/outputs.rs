@@ -79,7 +79,8 @@ impl EventLoop {
                     self.parts.background.loader.load(conn, version, numbers);
                 }
                 Output::Snapshot(meta, databases) => {
-                    self.parts.background.snapshot(meta, databases)
+                    let of_c = self.parts.node.written_by_c();
+                    self.parts.background.snapshot(meta, databases, of_c);
                 }
                 Output::StoreLease(bound_ms) => self.parts.background.store_lease(bound_ms),
                 Output::StoreCluster(id) => {

@@ -8,11 +8,13 @@ use dq_raft::SnapshotMeta;
 
 use super::apply::Databases;
 use crate::node::Replica;
+use crate::node::leader::indexes::WrittenByC;
 
 /// A snapshot to write after the node has stopped.
 pub(crate) struct FinalSnapshot {
     pub(crate) meta: Box<SnapshotMeta>,
     pub(crate) databases: Databases,
+    pub(crate) of_c: WrittenByC,
     /// How many of the entries that it covers stay in the log.
     pub(crate) trailing: u64,
 }
@@ -43,6 +45,7 @@ impl Replica {
         Some(FinalSnapshot {
             meta,
             databases,
+            of_c: self.written_by_c(),
             trailing,
         })
     }

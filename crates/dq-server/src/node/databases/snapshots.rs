@@ -175,6 +175,7 @@ impl Replica {
         let bytes = data_bytes(&databases);
         // Open sessions use versions that are unrelated to the new ones, so their clients have to reconnect.
         self.with_each(|_, conn| conn.session.is_some(), Replica::close_connection);
+        let of_c = self.written_by_c();
         let old = take(&mut self.databases.by_name);
         let mut gone: BTreeSet<Bytes> = old.into_keys().collect();
         // A C dqlite leader may send databases that were opened but never written.
@@ -193,6 +194,7 @@ impl Replica {
         if self.raft.members.has_heard_c_last {
             self.loaded_snapshot_of_c();
         }
+        self.recall_written_by_c(&of_c);
         self.databases.unfinished = Unfinished::default();
         self.sessions.stats.counters.snapshots_installed += 1;
         self.databases.applied = meta.index;

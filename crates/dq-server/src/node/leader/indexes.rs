@@ -3,10 +3,15 @@
 //! SQLite records its version whenever it writes a database's header, and the check ends with such a write. So a leader
 //! with the same SQLite as its predecessor has nothing to do. A database that an application writes with a SQLite of its
 //! own is left alone, since its indexes have to match that one.
+//!
+//! A check is due when a SQL client opens the database. Those of C dqlite are also checked as soon as its last member is gone,
+//! because a node that joins later cannot tell which they are.
 
 use std::collections::BTreeMap;
+use std::ops::Bound;
 
 use bytes::Bytes;
+use dq_wire::Role;
 
 use crate::node::request::open::OpenRequest;
 use crate::node::{Output, Replica};
@@ -54,7 +59,69 @@ pub(crate) struct Latest {
     began: u64,
 }
 
+/// The databases that C dqlite has written last, each with the SQLite version in its header.
+pub(crate) type WrittenByC = BTreeMap<Bytes, u32>;
+
+/// How far a leader has got with checking all databases of C dqlite, which it does one after another.
+#[derive(Debug, Default)]
+pub(crate) enum Sweep {
+    #[default]
+    NotBegun,
+    At(Bytes),
+    Done,
+}
+
 impl Replica {
+    pub(crate) fn written_by_c(&self) -> WrittenByC {
+        let databases = self.databases.by_name.iter();
+        let of_c = databases.filter(|(_, it)| it.is_last_written_by_c);
+        of_c.map(|(name, it)| (name.clone(), it.committed.sqlite_version()))
+            .collect()
+    }
+
+    /// Restores what was known before a snapshot of dq was loaded. A check or a restore since then has changed the header.
+    pub(crate) fn recall_written_by_c(&mut self, known: &WrittenByC) {
+        for (name, version) in known {
+            if let Some(database) = self.databases.by_name.get_mut(name) {
+                database.is_last_written_by_c |= database.committed.sqlite_version() == *version;
+            }
+        }
+    }
+
+    /// Goes on with the [`Sweep`]. While a member runs C dqlite, it would spoil the indexes for that member. The C library needs none,
+    /// since it trusts every header.
+    pub(crate) fn check_next_database_of_c(&mut self) {
+        let is_wanted = self.settings.checks_indexes && !self.settings.follows_c_dqlite;
+        let leader = self.leadership.leader.as_mut();
+        let Some(leader) = leader.filter(|it| is_wanted && it.serving) else {
+            return;
+        };
+        let progress = |name| leader.index_checks.get(name).map(|it| it.progress);
+        let runs_dq = |id| id == self.settings.id || self.raft.members.on_dq.contains(&id);
+        let mut members = self.raft.driver.configuration().servers.iter();
+        let after = match &leader.sweep {
+            Sweep::NotBegun if members.all(|it| it.role == Role::Spare || runs_dq(it.id)) => {
+                Bound::Unbounded
+            }
+            Sweep::At(name) if progress(name) != Some(Progress::Rebuilding) => {
+                Bound::Excluded(name)
+            }
+            _ => return,
+        };
+        let mut rest = (self.databases.by_name).range::<Bytes, _>((after, Bound::Unbounded));
+        let next = rest.find(|(name, it)| {
+            it.is_last_written_by_c
+                && it.committed.sqlite_version() > 0
+                && !it.committed.holds_nothing()
+                && progress(name).is_none()
+        });
+        let next = next.map(|(name, _)| name.clone());
+        leader.sweep = next.clone().map_or(Sweep::Done, Sweep::At);
+        if let Some(name) = next {
+            self.start_index_check(&name, true);
+        }
+    }
+
     /// Notes that the snapshot which this node has loaded was written by C dqlite.
     pub(crate) fn loaded_snapshot_of_c(&mut self) {
         let databases = self.databases.by_name.values_mut();

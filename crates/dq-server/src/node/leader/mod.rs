@@ -83,6 +83,7 @@ pub(crate) struct Leader {
     pub(crate) stalls: Stalls,
     /// The databases whose indexes this leader has checked.
     pub(crate) index_checks: indexes::IndexChecks,
+    pub(crate) sweep: indexes::Sweep,
 }
 
 impl Leader {

@@ -1,0 +1,111 @@
+//! Indexes on `round`, which C dqlite's SQLite computes differently.
+
+use dq_blackbox::program::{Run, dq_server};
+use dq_blackbox::servers::{Kind, Options, Server};
+use dq_blackbox::testutil::*;
+use dq_blackbox::{directory, needs};
+
+const PRICES: &str = "CREATE TABLE price (x); CREATE INDEX cents ON price (round(x, 2));
+    WITH RECURSIVE c(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM c LIMIT 100)
+    INSERT INTO price SELECT i / 1000.0 FROM c";
+
+fn checks(server: &Server) -> usize {
+    server.log().matches("checking its indexes").count()
+}
+
+/// Returns a C leader and a dq follower, with two databases that only C dqlite has written.
+fn mixed() -> Vec<Server> {
+    let options = Options::default().with(&["--snapshot-threshold=8"]);
+    let servers = voters(&[Kind::C, Kind::Dq], &options);
+    for database in ["first", "second"] {
+        pool(&servers, database).run(PRICES);
+    }
+    servers
+}
+
+fn lead(servers: &[Server], id: u64) {
+    wait_for(TIMEOUT, "the transfer", || {
+        // It fails while there is no leader, or if this one leads already.
+        let _ = cluster(servers).transfer(Some(id));
+        servers[leader_of(servers)].id() == id
+    });
+}
+
+#[test]
+fn follower_remembers_them_across_its_own_snapshot() {
+    needs!(Kind::C);
+    let mut servers = mixed();
+    let busy = pool(&servers, "busy");
+    busy.run("CREATE TABLE t (n)");
+    let snapshot = || directory::snapshots(&servers[1].data_dir()).pop();
+    // The first one may have begun before the last write.
+    for _ in 0..2 {
+        let before = snapshot();
+        wait_for(TIMEOUT, "a snapshot", || {
+            busy.run("INSERT INTO t VALUES (1)");
+            snapshot() != before
+        });
+    }
+    servers[1].kill().expect("it is killed");
+    servers[1].start_again().expect("it starts");
+    lead(&servers, 2);
+    pool(&servers, "first").check_integrity();
+    assert_eq!(checks(&servers[1]), 1);
+}
+
+#[test]
+fn unopened_ones_are_checked_once_the_last_c_member_is_gone() {
+    needs!(Kind::C);
+    let mut servers = mixed();
+    lead(&servers, 2);
+    pool(&servers, "other").run("CREATE TABLE t (n)");
+    lead(&servers, 1);
+    assert_eq!(checks(&servers[1]), 0);
+    pool(&servers, "first").check_integrity();
+
+    servers[0].stop().expect("it stops");
+    servers[0].change_kind(Kind::Dq).expect("it is down");
+    servers[0].start_again().expect("it starts");
+    let total = || servers.iter().map(checks).sum::<usize>();
+    wait_until(TIMEOUT, total, |it| *it >= 2);
+    pool(&servers, "second").check_integrity();
+}
+
+#[test]
+fn restore_computes_them_again_if_it_knows_where_they_come_from() {
+    needs!(Kind::C);
+    let mut old = start(Kind::C, Options::default());
+    for database in ["first", "second"] {
+        pool([&old], database).run(PRICES);
+    }
+    let dir = tempfile::tempdir().expect("a directory");
+    let command = |arguments: &[&str]| {
+        let mut command = dq_server(arguments);
+        command.current_dir(&dir);
+        command
+    };
+    let both = ["--database=first", "--database=second"];
+    command(&["backup", "--server", old.address(), "online"])
+        .args(both)
+        .succeeds();
+    old.stop().expect("it stops");
+    command(&["backup", "offline", "--dir"])
+        .arg(old.data_dir())
+        .succeeds();
+    command(&["restore", "--to=copied", "online"]).succeeds();
+    for backup in ["online", "offline", "copied"] {
+        let new = single(&[]);
+        command(&["restore", "--server", new.address(), backup]).succeeds();
+        pool([&new], "second").check_integrity();
+    }
+
+    std::fs::remove_file(dir.path().join("online/.manifest-journal")).expect("it is there");
+    let new = single(&[]);
+    let (is_loaded, said) = command(&["restore", "--server", new.address(), "online"]).outcome();
+    // A C dqlite with a recent SQLite computes the same index.
+    if is_loaded {
+        pool([&new], "second").check_integrity();
+    } else {
+        assert!(said.contains("an index differs"), "{said}");
+    }
+}
