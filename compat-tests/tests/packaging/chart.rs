@@ -224,7 +224,7 @@ fn restore_from_another_location_only_reads_it() {
         );
         assert_eq!(rendered.matches("claimName: ").count(), claims, "{values}");
         assert_eq!(rendered.contains("/source, readOnly: true"), claims > 0);
-        assert!(!rendered.contains("--take-over"));
+        assert!(!rendered.contains("--take-over") && rendered.contains("- --once\n"));
     }
 }
 

@@ -79,8 +79,7 @@ backup:
   encryptTo: []
 
 # Makes `helm install` load the new cluster from the location under `backup`, and take that location over. An upgrade
-# ignores this, and a repeat by Argo CD changes nothing, but fails if the cluster behind `from` is still running.
-# Helm waits for a dependency's restore only with --wait --wait-for-jobs.
+# ignores this, and a repeat by Argo CD changes nothing. Helm waits for a dependency's restore only with --wait --wait-for-jobs.
 restore:
   enabled: false
   # Another location, which is only read: s3://BUCKET/PREFIX, or CLAIM or CLAIM/DIRECTORY for a volume claim.

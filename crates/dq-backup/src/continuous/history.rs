@@ -96,6 +96,30 @@ impl History {
         })
     }
 
+    /// Fails if the strangers may be a later owner's backups, because they all come after the owner's last state, at `end`. A copy
+    /// that never overwrites a file keeps the first owner's claim.
+    pub fn check_has_no_successor(&self, end: Time) -> Result<()> {
+        if self.strangers.is_empty() {
+            return Ok(());
+        }
+        let recorded = strangers::Recorded::read(&*self.store)?;
+        let first = self.strangers.iter().find(|it| !recorded.has_backup(it));
+        // A backup's name is rounded down.
+        let may_follow = |time: Time| {
+            end.since(time) < Duration::from_secs(1) && time.since(Time::now()) <= RETRY
+        };
+        if let Some(first) = first.filter(|it| may_follow(it.time.into())) {
+            bail!(
+                "the owner of {} has stored nothing after {end}, and another cluster has made the backups from {} on. If \
+                 that one has replaced the owner, as after `recover` or --take-over, the file dq-cluster is outdated: \
+                 delete it. Otherwise, restore with --at {end}",
+                self.store,
+                first.name()
+            );
+        }
+        Ok(())
+    }
+
     /// Reads every tick, and leaves the damaged ones out of the periods. Returns how many there are.
     pub fn verify(&mut self) -> Result<usize> {
         let store = &*self.store;

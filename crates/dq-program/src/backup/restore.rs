@@ -56,6 +56,9 @@ pub(crate) struct Restore {
     /// refuses while the former owner still writes there.
     #[arg(long, requires = "scheduled", conflicts_with_all = ["to", "new_name", "lxd"])]
     take_over: bool,
+    /// Succeed without a change if this restore has built the cluster before. Argo CD repeats the chart's Job at each sync.
+    #[arg(long, hide = true)]
+    once: bool,
     #[command(flatten)]
     choice: Choice,
     /// Backup directory, backup in S3 (s3://BUCKET/PREFIX/NAME), SQLite file or SQL dump. Nothing may write to it meanwhile.
@@ -115,9 +118,13 @@ impl Restore {
             .and_then(Rebuild::earlier)
             .filter(|_| !self.replace);
         let is_owner = self.take_over && earlier.is_some() && self.owns(location)?;
-        let done = earlier.filter(|it| it.is_complete);
-        if let Some(done) = done.filter(|_| is_owner) {
-            return say_done(done.time);
+        // Any other repeat may be meant to reset the data, and must not pass for done.
+        if let Some(done) = earlier.filter(|it| it.is_complete && (is_owner || self.once)) {
+            let time = done.time;
+            return Ok(writeln!(
+                io::stdout(),
+                "nothing was changed, since this restore has already taken the cluster to {time}: --replace repeats it"
+            )?);
         }
         let take_over = (self.take_over && !is_owner)
             .then(|| self.check_take_over(location))
@@ -126,10 +133,6 @@ impl Restore {
         let begun = earlier.filter(|it| !it.is_complete && !self.take_over);
         let mut fetched =
             (self.choice).fetch_as_of(&self.path, &self.database, begun.map(|it| it.time))?;
-        // A later state is another restore, which must not pass for done.
-        if let Some(done) = done.filter(|it| !self.take_over && fetched.time == Some(it.time)) {
-            return say_done(done.time);
-        }
         if let (Some(new_name), [(name, _)]) = (&self.new_name, &mut fetched.files[..]) {
             *name = new_name.clone().into_bytes();
         }
@@ -296,7 +299,12 @@ impl Choice {
         if !self.identity.is_empty() {
             history.check_is_encrypted(end)?;
         }
+        let check_is_latest = |time| match (self.at, as_of) {
+            (None, None) => history.check_has_no_successor(time),
+            _ => Ok(()),
+        };
         if let Some(end) = end {
+            check_is_latest(end.time)?;
             writeln!(
                 io::stderr(),
                 "restoring {store} with the changes up to {}",
@@ -310,6 +318,7 @@ impl Choice {
                 Source::of_file,
             )?)
         })?;
+        check_is_latest(entry.time.into())?;
         let backup = Stored::of(&store, &entry.name());
         writeln!(io::stderr(), "restoring {backup}")?;
         let mut fetched = backup.fetch(selected, keys)?;
@@ -345,13 +354,6 @@ impl Import {
             options,
         )
     }
-}
-
-fn say_done(time: Time) -> Result<()> {
-    Ok(writeln!(
-        io::stdout(),
-        "nothing was changed, since this restore has already taken the cluster to {time}: --replace repeats it"
-    )?)
 }
 
 /// A database to restore.

@@ -205,6 +205,7 @@ fn restore_from_a_running_cluster_is_repeated_without_touching_live_data() {
     pool([&drill], "app").run("UPDATE t SET v = 1");
     // The location has a later state, which a script must not believe to be loaded.
     restore(&location, &drill, &[]).fails_with("is not empty");
+    restore(&location, &drill, &["--once"]).succeeds_with("nothing was changed");
     restore(&location, &drill, &["--database=app"]).fails_with("is not empty");
     interrupt(&drill);
     restore(&location, &drill, &[]).fails_with("is not empty");
@@ -219,13 +220,15 @@ fn restore_from_a_running_cluster_is_repeated_without_touching_live_data() {
 }
 
 #[test]
-fn restore_of_the_same_state_is_done_once() {
+fn only_the_charts_repeat_passes_over_changed_data() {
     let (_dir, location) = location();
     fill(&location, 2);
     let drill = single(&[]);
     restore(&location, &drill, &[]).succeeds();
+    restore(&location, &drill, &[]).succeeds_with("equals the backup already");
     insert(&drill, "app", 1);
-    restore(&location, &drill, &[]).succeeds_with("nothing was changed");
+    restore(&location, &drill, &[]).fails_with("is not empty");
+    restore(&location, &drill, &["--once"]).succeeds_with("nothing was changed");
     assert_eq!(rows(&drill, "app"), 3);
 }
 
@@ -272,6 +275,21 @@ fn predecessor_that_returns_at_another_site_is_a_stranger_from_then_on() {
     insert(&owner, "app", 1);
     wait_for_rows(&location, 3);
     assert_eq!(rows_at(&location, before), 1);
+}
+
+#[test]
+fn outdated_claim_does_not_hide_the_next_owners_backups() {
+    let (_dir, location) = location();
+    let claim = Path::new(&location.path).join("dq-cluster");
+    let (_, before) = fill(&location, 1);
+    let first = fs::read(&claim).expect("it is there");
+    fs::remove_file(&claim).expect("removed");
+    fill(&location, 2);
+    fs::write(&claim, first).expect("written");
+    assert_contains!(latest(&location).unwrap_err(), "dq-cluster is outdated");
+    assert_eq!(rows_at(&location, before), 1);
+    fs::remove_file(&claim).expect("removed");
+    assert_eq!(latest(&location), Ok(2));
 }
 
 #[test]

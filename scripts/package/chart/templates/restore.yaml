@@ -48,6 +48,7 @@ spec:
             - --identity=/etc/dq/identity/backup.key
             {{- end }}
             {{- if $from }}
+            - --once
             - {{ ternary $from "/source" (empty $claim) | quote }}
             {{- else }}
             - --take-over
