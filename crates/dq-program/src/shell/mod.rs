@@ -456,8 +456,9 @@ impl<'s, W: Write> Shell<'s, W> {
                 self.failed = true;
                 // At the prompt, this ends what was entered at once, such as a pasted migration. Only the user's own
                 // `.bail on` closes the prompt.
-                self.has_stopped_unasked = self.bail.is_none() && !self.skips_input;
-                self.skips_input |= self.bail.is_none();
+                let skips = self.bail.is_none() && (stops || self.link.announces_waits);
+                self.has_stopped_unasked = skips && !self.skips_input;
+                self.skips_input |= skips;
                 // An interactive user can decide how to continue.
                 let is_stranded = self.link.is_stranded() && !self.link.announces_waits;
                 let ends = stops || self.skips_input || is_stranded;

@@ -196,6 +196,14 @@ fn error_at_the_prompt_ends_only_a_file_or_what_was_entered_at_once() {
         );
         pool.run("DELETE FROM t");
     }
+    // Typed input has no prompt if the output is piped.
+    let mut piped = Command::new("script");
+    piped.args(["-qec", &format!("{shell} | cat"), "/dev/null"]);
+    run(
+        &mut piped,
+        "BEGIN;\nnope;\nINSERT INTO t VALUES (2); COMMIT;\n.quit\n",
+    );
+    assert_eq!(pool.number("SELECT count(*) FROM t"), 1);
 }
 
 /// Returns what the shell prints for these values of a date column.
