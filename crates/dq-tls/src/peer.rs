@@ -11,6 +11,9 @@ use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 use crate::config::TlsError;
 use crate::explain::MALFORMED;
 
+/// The name of a CA from `dq-server cert ca`.
+const AUTHORITY: &str = "dq authority";
+
 /// The tag of a URI among the alternative names.
 const URI: Tag = Tag(6);
 
@@ -98,6 +101,15 @@ pub(crate) fn hosts(certificate: &[u8]) -> (Vec<String>, Vec<String>) {
 /// Returns whether a certificate lists its usages. One that does not is valid for all of them.
 pub(crate) fn states_usage(certificate: &[u8]) -> bool {
     parse(certificate).is_some_and(|it| matches!(it.extended_key_usage(), Ok(Some(_))))
+}
+
+/// Returns whether `dq-server cert client` has made a certificate. Its CA signs for nothing but dq.
+pub(crate) fn is_from_cert_client(certificate: &[u8]) -> bool {
+    parse(certificate).is_some_and(|it| {
+        let issuer = it.issuer().iter_common_name().next();
+        issuer.is_some_and(|name| name.as_slice().starts_with(AUTHORITY.as_bytes()))
+            && matches!(it.extended_key_usage(), Ok(Some(usage)) if !usage.value.server_auth)
+    })
 }
 
 /// Returns the name by which logs refer to a certificate.

@@ -372,7 +372,8 @@ impl ClientCertVerifier for Verifier {
                        for a node, with the node's names and extendedKeyUsage=serverAuth,clientAuth";
             return Err(rejected(cert, &why));
         }
-        if rights.is_none() && !self.is_meant_for_cluster(cert) {
+        if rights.is_none() && !self.is_meant_for_cluster(cert) && !peer::is_from_cert_client(cert)
+        {
             let shared = peer::hosts(&self.own).0.into_iter().next();
             let name = shared.map_or("a member's host".to_owned(), |it| format!("the name {it}"));
             let why = format!(

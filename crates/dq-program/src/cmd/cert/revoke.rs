@@ -2,6 +2,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, Write};
+use std::os::unix::fs::{MetadataExt, chown};
 use std::path::{Path, PathBuf};
 
 use clap::Args;
@@ -61,10 +62,14 @@ impl Revoke {
         };
         let authorities = fs::read_to_string(&ca.cert).map_err(|error| at(&ca.cert, &error))?;
         replace(&list, &pem, is_accepted)?;
+        let (cert, list, count) = (ca.cert.display(), list.display(), revoked.serials().count());
+        // Not every program accepts a list among the certificates.
+        if count == 0 {
+            return Ok(writeln!(io::stdout(), "wrote {list}, with 0 revoked")?);
+        }
         replace(&ca.cert, &(without_own_lists(&authorities) + &pem), |_| {
             Ok(())
         })?;
-        let (cert, list, count) = (ca.cert.display(), list.display(), revoked.serials().count());
         writeln!(
             io::stdout(),
             "{report}wrote {cert}, with {count} revoked: copy it to every node and client. For --tls-crl, {list} has the same list"
@@ -132,6 +137,9 @@ fn replace(path: &Path, text: &str, check: impl FnOnce(&Path) -> Result<()>) -> 
     let failed = |error| at(&path, &error);
     let new = Replacement::write(&path, text.as_bytes(), 0o666).map_err(failed)?;
     if let Ok(old) = fs::metadata(&path) {
+        // Only root can give a file away, and any other user only to one of their groups.
+        let _ = chown(new.path(), None, Some(old.gid()));
+        let _ = chown(new.path(), Some(old.uid()), None);
         fs::set_permissions(new.path(), old.permissions()).map_err(failed)?;
     }
     check(new.path())?;

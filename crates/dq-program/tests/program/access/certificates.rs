@@ -12,21 +12,25 @@ use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 
 use super::*;
 
+fn named(name: &str) -> CertificateParams {
+    let mut params = CertificateParams::default();
+    params.distinguished_name = DistinguishedName::new();
+    params.distinguished_name.push(DnType::CommonName, name);
+    params
+}
+
 /// Issues a certificate as another tool might: with no key usages, and with any bytes as its URIs.
 fn issue(ca: &Ca, name: &str, uris: &[&[u8]]) -> Files {
-    let named = |name: &str| {
-        let mut params = CertificateParams::default();
-        params.distinguished_name = DistinguishedName::new();
-        params.distinguished_name.push(DnType::CommonName, name);
-        params
-    };
     let tagged = |tag: u8, bytes: &[u8]| [&[tag, bytes.len() as u8], bytes].concat();
     let mut names = tagged(0x82, b"dq");
     names.extend(uris.iter().flat_map(|uri| tagged(0x86, uri)));
     let mut params = named(name);
     let names = CustomExtension::from_oid_content(&[2, 5, 29, 17], tagged(0x30, &names));
     params.custom_extensions.push(names);
+    sign(ca, name, &params)
+}
 
+fn sign(ca: &Ca, name: &str, params: &CertificateParams) -> Files {
     let signs = fs::read_to_string(ca.path("ca.key")).expect("it is there");
     let issuer = Issuer::new(
         named("dq authority"),
@@ -54,6 +58,25 @@ fn ask_leader(files: &Files, server: &Server) -> io::Result<Frame> {
     let mut stream = StreamOwned::new(connection.expect("a connection"), socket);
     stream.write_all(&[&PROTOCOL_V1.to_le_bytes()[..], &encoded(&Request::Leader)].concat())?;
     Frame::read(stream)
+}
+
+#[test]
+fn client_from_an_earlier_release_may_name_another_cluster() {
+    use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
+
+    let ca = Ca::new();
+    let server = ca.single(&[]);
+    for (usages, is_admitted) in [
+        (vec![ClientAuth], true),
+        (vec![ClientAuth, ServerAuth], false),
+    ] {
+        let mut params = CertificateParams::new(["other".to_owned()]).expect("a name");
+        params.extended_key_usages = usages;
+        assert_eq!(
+            ask_leader(&sign(&ca, "old", &params), &server).is_ok(),
+            is_admitted
+        );
+    }
 }
 
 #[test]

@@ -104,6 +104,22 @@ fn revocation_does_not_wait_for_a_half_done_renewal() {
 }
 
 #[test]
+fn ca_file_keeps_its_owner_and_gets_no_empty_list() {
+    use std::os::unix::fs::{MetadataExt, chown};
+
+    let ca = Ca::new();
+    let file = ca.path("ca.crt");
+    let owner = || file.metadata().map(|it| (it.uid(), it.gid())).unwrap();
+    // Without root, it stays this user's.
+    let _ = chown(&file, Some(65534), Some(65534));
+    let before = (fs::read(&file).unwrap(), owner());
+    ca.cert("revoke").succeeds();
+    assert_eq!(fs::read(&file).unwrap(), before.0);
+    ca.cert("revoke writer").succeeds();
+    assert_eq!(owner(), before.1);
+}
+
+#[test]
 fn vanished_revocation_is_logged() {
     let ca = Ca::new();
     let before = fs::read(ca.path("ca.crt")).expect("it is there");
