@@ -78,6 +78,16 @@ impl Directory {
 
     /// Keeps jobs from writing underneath the mount while there is none, except to the local directories.
     pub(crate) fn seal(&self) {
+        // An earlier run may have had other local directories.
+        for local in &self.local {
+            if let Err(error) = seal::remove(&self.bare(local)) {
+                let path = self.path.join(local);
+                log::warn!(
+                    "cannot make {} writable again: {error}: run `chmod -R u+w,-t` on it",
+                    path.display()
+                );
+            }
+        }
         let mut pending = vec![PathBuf::new()];
         while let Some(relative) = pending.pop() {
             if let Err(error) = seal::apply(&self.bare(&relative)) {

@@ -36,6 +36,20 @@ pub(crate) fn apply(directory: &Path) -> io::Result<()> {
     set_mode(&directory, mode & !WRITERS | STICKY)
 }
 
+/// Removes the seal of a directory, and of those below it.
+pub(crate) fn remove(directory: &Path) -> io::Result<()> {
+    let Ok(directory) = open(directory) else {
+        // It is missing, or no directory.
+        return Ok(());
+    };
+    let mode = directory.metadata()?.mode();
+    if !is_sealed(mode) {
+        return Ok(());
+    }
+    set_mode(&directory, unsealed(mode))?;
+    fs::read_dir(path_of(&directory))?.try_for_each(|entry| remove(&entry?.path()))
+}
+
 /// Lifts the seal of a directory, if it has one, while `change` runs. That may move it, or mount over it.
 pub(crate) fn lifted<T>(directory: &Path, change: impl FnOnce() -> T) -> T {
     let sealed = open(directory).ok().and_then(|directory| {

@@ -172,8 +172,10 @@ fn directory_takes_no_writes_while_it_is_not_mounted() {
         }
         assert!(can_write(machine, "var/log/file"));
     }
-    let _holder = second.hold(&options);
-    assert!(can_write(&second, "file") && can_write(&second, "var/file"));
+    let _holder = second.hold(&[LONG_LEASE, "--local=var/log", "--local=data"]);
+    for name in ["file", "var/file", "data/file"] {
+        assert!(can_write(&second, name), "{name}");
+    }
 }
 
 #[test]
