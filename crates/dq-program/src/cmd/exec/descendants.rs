@@ -40,8 +40,12 @@ pub(super) fn reap(mut exited: impl FnMut(Pid, ExitStatus)) -> bool {
     }
 }
 
-/// Returns whether a thread belongs to a process below this one.
-pub(super) fn is_descendant(thread: u32) -> bool {
+/// Returns whether a thread may belong to a process below this one. With `hidepid`, some of those cannot be seen.
+pub(super) fn may_be_descendant(thread: u32) -> bool {
+    // The kernel gives 0 for a thread outside this PID namespace.
+    if thread != 0 && Status::of(thread).is_err() {
+        return true;
+    }
     let parent = |id: &u32| Status::of(id).ok()?.parent();
     std::iter::successors(parent(&thread), parent).any(|id| id == std::process::id())
 }

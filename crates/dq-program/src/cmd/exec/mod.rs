@@ -259,7 +259,7 @@ impl dq_mount::Supervisor for Control {
     fn end_program(&self, caller: u32, reason: &str) {
         // A caller that has gone may have been part of the program.
         let is_alive = Path::new(&format!("/proc/{caller}")).exists();
-        if is_alive && !descendants::is_descendant(caller) {
+        if is_alive && !descendants::may_be_descendant(caller) {
             log::error!("process {caller}, which exec has not started: {reason}");
             return;
         }

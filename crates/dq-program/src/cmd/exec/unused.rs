@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::Signal;
 
 use super::FAILED;
-use super::descendants::is_descendant;
+use super::descendants::may_be_descendant;
 use super::guard::Control;
 use crate::Result;
 
@@ -37,7 +37,8 @@ pub(super) struct Openers {
 
 impl Openers {
     pub(super) fn note(&self, thread: u32) {
-        if !self.is_used() && self.last.swap(thread, Relaxed) != thread && is_descendant(thread) {
+        if !self.is_used() && self.last.swap(thread, Relaxed) != thread && may_be_descendant(thread)
+        {
             self.is_used.store(true, Relaxed);
         }
     }
