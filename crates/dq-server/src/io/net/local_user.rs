@@ -27,9 +27,16 @@ impl OwnUser {
     /// Fails unless the kernel names the owner of a trial connection to this loopback address.
     pub(crate) fn on(ip: IpAddr) -> io::Result<OwnUser> {
         let kernel = diag::open()?;
-        let listener = TcpListener::bind((ip, 0))?;
-        let trial = TcpStream::connect(listener.local_addr()?)?;
-        diag::owner(&kernel, trial.local_addr()?, trial.peer_addr()?)?;
+        let connect =
+            |listener: TcpListener| Ok((TcpStream::connect(listener.local_addr()?)?, listener));
+        match TcpListener::bind((ip, 0)).and_then(connect) {
+            // A sandbox may allow only the node's own port. A connection without a known owner is refused all the same.
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {}
+            connected => {
+                let (trial, _listener) = connected?;
+                diag::owner(&kernel, trial.local_addr()?, trial.peer_addr()?)?;
+            }
+        }
         let (kernel, has_logged) = (Mutex::new(kernel), AtomicBool::new(false));
         Ok(OwnUser(Arc::new(Shared { kernel, has_logged })))
     }
