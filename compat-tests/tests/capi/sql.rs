@@ -80,3 +80,19 @@ fn large_request_is_accepted() {
         pool([&server], "app").query_one::<i64>("SELECT length(?)", (vec![0u8; 70 << 20],));
     assert_eq!(length.expect("accepted"), 70 << 20);
 }
+
+#[test]
+fn large_result_of_a_write_is_streamed() {
+    let server = start(Kind::C, on_library(library()));
+    let db = pool([&server], "app");
+    db.run("CREATE TABLE t (a)");
+    let insert = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 3000)
+        INSERT INTO t SELECT i FROM n RETURNING zeroblob(100000)";
+    assert_eq!(
+        db.query(insert, (), |_| Ok(())).expect("it runs").len(),
+        3000
+    );
+    assert_eq!(db.number("SELECT count(*) FROM t"), 3000);
+    let peak = server.memory_kib("VmHWM").expect("it runs") >> 10;
+    assert!(peak < 200, "{peak} MiB");
+}

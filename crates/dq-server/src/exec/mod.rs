@@ -62,6 +62,10 @@ const HUGE_ROWS_BYTES: usize = 4 << 20;
 /// The rows of a write are buffered up to this size at least, so that it rarely keeps the write lock while its client reads.
 const RETURNING_BYTES: usize = 1024 * 1024;
 
+/// How many bytes of rows the C library holds back until their commit. It has no limit on a client's memory, and must not refuse what
+/// C dqlite runs, so it streams a larger result.
+const LIBRARY_RETURNING_BYTES: usize = 16 << 20;
+
 /// The maximum number of a script's statements per job. Each has its own step budget.
 const STATEMENTS_PER_JOB: u32 = 16;
 

@@ -10,8 +10,9 @@ use super::handle::{Handle, Prepared, lookup};
 use super::parameters::may_be_script;
 use super::transcript::Transcript;
 use super::{
-    Call, HUGE_ROWS_BYTES, INLINE_STEPS, NOMEM, Outcome, RETURNING_BYTES, ROW_BYTES_MAX,
-    ROWS_JOB_BYTES, ROWS_MESSAGE_BYTES, Refresh, Rights, Rows, STATEMENTS_PER_JOB, Text, TypedNull,
+    Call, HUGE_ROWS_BYTES, INLINE_STEPS, LIBRARY_RETURNING_BYTES, NOMEM, Outcome, RETURNING_BYTES,
+    ROW_BYTES_MAX, ROWS_JOB_BYTES, ROWS_MESSAGE_BYTES, Refresh, Rights, Rows, STATEMENTS_PER_JOB,
+    Text, TypedNull,
 };
 use crate::sql::{self, SqlText};
 use crate::transaction::{Disclosure, Report, Statement};
@@ -473,6 +474,7 @@ impl Run<'_> {
         // Outside a transaction, it can fail after its last row.
         let commits = holds_rows && db.autocommit();
         let enough = match (commits, holds_rows) {
+            (true, _) if self.rights.follows_c_dqlite => LIBRARY_RETURNING_BYTES,
             (true, _) => RETURNING_BYTES.max(self.rights.values_max / 4),
             (false, true) => RETURNING_BYTES,
             (false, false) => ROWS_JOB_BYTES,
@@ -523,7 +525,7 @@ impl Run<'_> {
             }
             messages = batch.finish(RowsEnd::Part);
             let is_enough = messages.len() >= enough;
-            if is_enough && commits {
+            if is_enough && commits && !self.rights.follows_c_dqlite {
                 undo(db, &mut prepared.stmt);
                 let message = format!(
                     "outside a transaction, a write can return up to {} MiB of rows: run it between BEGIN and COMMIT",
