@@ -167,6 +167,21 @@ fn dlopen_still_searches_the_runpath_of_its_caller() {
 }
 
 #[test]
+fn first_open_leaves_the_message_of_dlerror() {
+    needs!("cc");
+    let bed = Testbed::new();
+    let source = r#"#include <dlfcn.h>
+        #include <stdio.h>
+        int main(void) {
+            dlopen("/missing.so", RTLD_NOW);
+            fopen("source.c", "r");
+            return !dlerror();
+        }"#;
+    bed.compile(source, &["-ldl"]);
+    bed.preloaded(&["./a.out"]).succeeds();
+}
+
+#[test]
 fn uri_works_where_uris_are_off() {
     needs!("cc");
     let bed = Testbed::new();

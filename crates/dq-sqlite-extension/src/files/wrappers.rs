@@ -26,6 +26,16 @@ macro_rules! wrap {
         unsafe extern "C-unwind" fn $first($($parameter: $type),*) -> $result {
             type Function = unsafe extern "C-unwind" fn($($type),*) -> $result;
             static NEXT: AtomicPtr<c_void> = AtomicPtr::new(null_mut());
+            // `dlsym` takes the loader's lock, and frees the text of `dlerror`, which no caller expects. Only an earlier
+            // constructor still needs it in the call.
+            #[used]
+            #[unsafe(link_section = ".init_array")]
+            static AT_LOAD: extern "C" fn() = {
+                extern "C" fn look_up() {
+                    next(&NEXT, concat!(stringify!($first), "\0"));
+                }
+                look_up
+            };
             // SAFETY: the arguments are as the C library's function requires. That has this type, and exists if a
             // program calls it.
             unsafe {
