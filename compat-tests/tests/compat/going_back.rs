@@ -44,7 +44,7 @@ fn restart_and_stop(server: &mut Server) {
     server.change_kind(Kind::Dq).expect("it is down");
     lead_again(server);
     // It names itself as the leader before it has caught up.
-    run(server, &["PRAGMA user_version"]);
+    pool([&*server], "db").number("PRAGMA user_version");
     server.stop().expect("it stops");
 }
 
