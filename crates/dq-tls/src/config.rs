@@ -770,11 +770,12 @@ pub(crate) mod tests {
         let now = SystemTime::now();
         renew(dir.path(), now - Duration::from_secs(60), now);
         let tls = load(dir.path());
-        let old = tls.loaded().credentials.chain.clone();
+        let (old, before) = (tls.loaded().credentials.chain.clone(), tls.verifier());
         renew(dir.path(), now - Duration::from_secs(60), now);
         tls.reload();
         let new = tls.loaded();
         assert_ne!(new.credentials.chain, old);
+        assert!(new.verifier.has_cas_of(&before));
         assert!(
             !new.trust
                 .withdraws_chain(&old, rustls::pki_types::UnixTime::now())

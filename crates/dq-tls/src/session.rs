@@ -183,7 +183,7 @@ impl Session {
     /// ones, which closes the connection, so it is better replaced while it is idle.
     pub fn is_outdated(&self) -> bool {
         let current = self.tls.verifier();
-        !Arc::ptr_eq(&current, &self.verifier) && current.trusted != self.verifier.trusted
+        !Arc::ptr_eq(&current, &self.verifier) && !current.has_cas_of(&self.verifier)
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {

@@ -173,6 +173,13 @@ impl Verifier {
         }
     }
 
+    /// Returns whether both trust the same CAs. A shared self-signed certificate does not count, since the machines renew it one by
+    /// one, and have only their open connections meanwhile.
+    pub(crate) fn has_cas_of(&self, other: &Verifier) -> bool {
+        let [ours, theirs] = [self, other].map(|it| it.trusted.iter().filter(|ca| **ca != it.own));
+        ours.eq(theirs)
+    }
+
     /// Returns whether the node name or the key usage tells node certificates from others.
     pub(crate) fn can_identify_nodes(&self) -> bool {
         self.node_name.is_some() || self.states_usage
