@@ -44,6 +44,8 @@ pub(super) enum LoginError {
 /// The password file.
 pub(in crate::http) struct Passwords {
     path: PathBuf,
+    /// A pipe can be read only once.
+    is_pipe: bool,
     /// Random, so that the HMACs are of no use outside this process.
     key: Key,
     /// From the last valid file.
@@ -75,6 +77,7 @@ impl Passwords {
         let key = Key::generate(HMAC_SHA256, &SystemRandom::new());
         let passwords = Passwords {
             path: path.to_owned(),
+            is_pipe: path.metadata().is_ok_and(|it| !it.is_file()),
             key: key.map_err(|_| "the system provides no random numbers")?,
             users: Mutex::default(),
             is_valid: AtomicBool::new(true),
@@ -100,6 +103,9 @@ impl Passwords {
 
     /// Reloads the file if it has changed, or if `force` is set. Returns whether anyone's access may have changed.
     pub(super) fn reload(&self, force: bool) -> bool {
+        if self.is_pipe {
+            return false;
+        }
         let read = self.read(force);
         if read == Ok(false) {
             return false;
@@ -360,5 +366,20 @@ mod tests {
             let login = log_in(&passwords, "plain:süß", HERE).await;
             assert_eq!(login, Err(LoginError::TooManyFailures));
         });
+    }
+
+    #[test]
+    fn pipe_is_not_read_again() {
+        use std::io::Write;
+        use std::os::fd::AsRawFd;
+
+        let (reader, mut writer) = std::io::pipe().unwrap();
+        writer
+            .write_all(br#"[{"username": "a", "password": "dummy", "perms": ["all"]}]"#)
+            .unwrap();
+        drop(writer);
+        let path = format!("/dev/fd/{}", reader.as_raw_fd());
+        let passwords = Passwords::open(Path::new(&path)).unwrap();
+        assert!(!passwords.reload(true) && passwords.is_valid());
     }
 }
