@@ -34,7 +34,7 @@ pub(crate) const JOURNAL_MODE_AT: usize = 18;
 pub(crate) const ROLLBACK_JOURNAL: [u8; 2] = [1, 1];
 
 /// Erases deleted values from an intact file. Backups that changes are applied to need their pages as they are.
-type Scrub = Option<fn(&Path) -> Result<()>>;
+type Scrub = Option<fn(&Path, &File) -> Result<()>>;
 
 /// A database to write.
 pub enum Content {
@@ -241,12 +241,11 @@ fn write_through(
             Err(error) => at(path, &error).into(),
         })
         .and_then(|bytes| {
-            drop(file);
             task.set_phase("checking");
             let checked = SqliteFile::open(vfs, unfinished).and_then(|mut file| file.check());
             // A repair or a salvage needs the file as it is.
             if let Some(scrub) = scrub.filter(|_| checked.is_ok() && damaged.is_empty()) {
-                scrub(unfinished).map_err(|error| format!("{}: {error}", path.display()))?;
+                scrub(unfinished, &file).map_err(|error| format!("{}: {error}", path.display()))?;
             }
             rename(unfinished, path)?;
             Ok(Written {

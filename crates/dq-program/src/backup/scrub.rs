@@ -20,13 +20,13 @@ const RESERVED_BYTES_AT: usize = 20;
 const FIRST_TRUNK_AT: usize = 32;
 
 /// Scrubs a file that has passed SQLite's check. If its structure is inconsistent after all, it is left as it is.
-pub(super) fn scrub(path: &Path) -> Result<()> {
+/// It takes the handle that has created the file, which the umask may have made read-only.
+pub(super) fn scrub(path: &Path, file: &File) -> Result<()> {
     let roots = "SELECT rootpage FROM sqlite_schema WHERE rootpage > 0 UNION SELECT 1";
     let roots = SqliteFile::open(&Vfs::register()?, path)?.texts(roots)?;
     let roots = roots.iter().flatten().map(|root| root.parse());
     let roots = roots.collect::<Result<Vec<u32>, _>>()?;
-    let file = File::options().read(true).write(true).open(path)?;
-    let leftovers = match Search::run(&file, roots) {
+    let leftovers = match Search::run(file, roots) {
         Err(error) if error.kind() == io::ErrorKind::InvalidData => {
             log::warn!("the copy may contain deleted values, because {error}");
             return Ok(());
