@@ -369,9 +369,7 @@ impl NodeBuilder {
             ..
         } = prepared;
         let (id, address) = (candidate.id, candidate.address.clone());
-        if !self.settings.follows_c_dqlite {
-            super::sqlite_versions::record(dir.disk());
-        }
+        super::sqlite_versions::record(dir.disk());
         let known = self.known(&candidate);
         // The application's dialer resolves names by itself, if they are host names at all.
         let names = self

@@ -88,12 +88,10 @@ impl Replica {
         }
     }
 
-    /// Goes on with the [`Sweep`]. While a member runs C dqlite, it would spoil the indexes for that member. The C library needs none,
-    /// since it trusts every header.
+    /// Goes on with the [`Sweep`]. While a member runs C dqlite, it would spoil the indexes for that member.
     pub(crate) fn check_next_database_of_c(&mut self) {
-        let is_wanted = self.settings.checks_indexes && !self.settings.follows_c_dqlite;
         let leader = self.leadership.leader.as_mut();
-        let Some(leader) = leader.filter(|it| is_wanted && it.serving) else {
+        let Some(leader) = leader.filter(|it| self.settings.checks_indexes && it.serving) else {
             return;
         };
         let progress = |name| leader.index_checks.get(name).map(|it| it.progress);
@@ -141,8 +139,7 @@ impl Replica {
         };
         let written_by = database.committed.sqlite_version();
         // Any other version may be that of an application, unless the log or the snapshot shows that C dqlite has written it.
-        let is_of_node = self.settings.sqlite_versions.contains(&written_by)
-            || written_by > 0 && self.settings.follows_c_dqlite;
+        let is_of_node = self.settings.sqlite_versions.contains(&written_by);
         let has_changed = is_of_node
             && written_by != dq_vfs::sqlite_version()
             && database.page_commit_at.is_none();
@@ -194,7 +191,7 @@ impl Replica {
                 began,
             },
         );
-        let is_of_c = database.is_last_written_by_c || self.settings.follows_c_dqlite;
+        let is_of_c = database.is_last_written_by_c;
         let (database, term) = (name.clone(), self.raft.driver.term());
         self.out
             .push_back(Output::CheckIndexes(Box::new(IndexCheck {
