@@ -50,12 +50,17 @@ pub(super) fn may_be_descendant(thread: u32) -> bool {
     std::iter::successors(parent(&thread), parent).any(|id| id == std::process::id())
 }
 
-/// Returns whether a process below this one has the file with this inode open.
+/// Returns whether a process below this one has the file with this inode open for writing.
 pub(super) fn holds_open(device: u64, inode: u64) -> bool {
     // A process may have exited meanwhile, or belong to another user. Its commits still give it away.
     let descriptors = |it: Task| fs::read_dir(format!("/proc/{}/fd", it.id)).ok();
     let all = descendants().into_iter().filter_map(descriptors).flatten();
-    all.filter_map(|it| fs::metadata(it.ok()?.path()).ok())
+    // The mode of a descriptor's link shows how it was opened.
+    let is_for_writing =
+        |link: &fs::DirEntry| link.metadata().is_ok_and(|it| it.mode() & 0o200 != 0);
+    all.flatten()
+        .filter(is_for_writing)
+        .filter_map(|it| fs::metadata(it.path()).ok())
         .any(|file| (file.dev(), file.ino()) == (device, inode))
 }
 

@@ -86,7 +86,8 @@ fn database_of_another_process_does_not_end_the_program() {
     needs!("sqlite3");
     let server = testutil::single(&[]);
     let machine = machine(&server);
-    let script = format!("{USE_DQ}; echo ready; read _; sleep 3; echo alive; read _");
+    let script =
+        format!("{USE_DQ}; exec 3<db/sub/logged; echo ready; read _; sleep 3; echo alive; read _");
     let mut running = Running::start(machine.sh(&[], &script));
     running.expect("ready");
     let other = rusqlite::Connection::open(machine.path("sub/logged")).expect("it is opened");
