@@ -88,6 +88,7 @@ impl Directory {
                 );
             }
         }
+        let device = self.top.metadata().map(|it| it.dev()).ok();
         let mut pending = vec![PathBuf::new()];
         while let Some(relative) = pending.pop() {
             if let Err(error) = seal::apply(&self.bare(&relative)) {
@@ -98,7 +99,9 @@ impl Directory {
             }
             let is_directory = |path: &PathBuf| {
                 let file = self.bare(path).symlink_metadata();
-                file.is_ok_and(|it| it.is_dir()) && !self.local.contains(path)
+                // Another file system may be a share that other machines write to.
+                file.is_ok_and(|it| it.is_dir() && Some(it.dev()) == device)
+                    && !self.local.contains(path)
             };
             let entries = self.list(&relative).unwrap_or_default();
             pending.extend(entries.into_iter().filter(is_directory));

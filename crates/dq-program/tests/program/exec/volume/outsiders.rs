@@ -1,5 +1,6 @@
 //! Processes that `exec` has not started: cron jobs, daemons, and other users of a local directory.
 
+use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::CommandExt;
 
 use dq_mount::local::path_of;
@@ -143,6 +144,22 @@ fn slow_program_is_left_alone_beside_jobs_and_readers() {
     let _reader = File::open(machine.path("file")).expect("opened");
     holder.expect("has not opened a file");
     holder.finish();
+}
+
+#[test]
+#[ignore = "needs root and FUSE"]
+fn another_file_system_below_the_directory_stays_writable() {
+    let server = or_return!(node());
+    let machine = Machine::with_volume("app", [&server]);
+    shell(
+        &machine.root,
+        "mkdir -p db/share; mount -t tmpfs -o mode=775 tmpfs db/share",
+    );
+    machine.hold(&["--local=share"]).finish();
+    machine.hold(&[]).finish();
+    let share = fs::metadata(machine.path("share")).map(|it| it.mode() & 0o7777);
+    shell(&machine.root, "umount db/share");
+    assert_eq!(share.expect("it is there"), 0o775);
 }
 
 #[test]
