@@ -4,12 +4,13 @@
 //! damaged when a paused query continues. SQLite's own page cache would also hold a copy, but a scan cycles through megabytes
 //! of it. The few buffers here stay in the processor's cache.
 
+use std::cell::RefCell;
 use std::ops::Range;
 use std::ptr::NonNull;
 
 use crate::PAGE_SIZE;
 
-/// How many unused buffers a connection keeps: enough for a path through a table and one through its index.
+/// How many unused buffers a thread keeps: enough for a path through a table and one through its index.
 const SPARE_MAX: usize = 8;
 
 const CACHE_LINE: usize = 64;
@@ -19,11 +20,15 @@ const LINES: usize = PAGE_SIZE / CACHE_LINE;
 #[repr(align(4096))]
 struct Buffer([[u8; PAGE_SIZE]; 2]);
 
+thread_local! {
+    /// Not kept for each connection, since thousands of those may be idle. A thread that is ending has none.
+    static SPARE: RefCell<Vec<Vec<Buffer>>> = const { RefCell::new(Vec::new()) };
+}
+
 #[derive(Default)]
 pub(super) struct Copies {
     /// Each buffer is in a vector of its own, whose pointers stay valid when it moves.
     lent: Vec<Vec<Buffer>>,
-    spare: Vec<Vec<Buffer>>,
 }
 
 impl Copies {
@@ -36,7 +41,8 @@ impl Copies {
         is_intact: impl FnOnce(&[u8; PAGE_SIZE]) -> bool,
     ) -> Option<NonNull<u8>> {
         let new = || vec![Buffer([[0; PAGE_SIZE]; 2])];
-        let mut buffer = self.spare.pop().unwrap_or_else(new);
+        let spare = SPARE.try_with(|it| it.borrow_mut().pop());
+        let mut buffer = spare.ok().flatten().unwrap_or_else(new);
         let copy = &mut buffer[0].0[0];
         // The processor's own prefetching ends with the page, and it has few loads in flight. So the next page is requested in
         // three parts, which arrive while this one is copied, hashed and used.
@@ -58,14 +64,13 @@ impl Copies {
         let is_it = |buffer: &Vec<Buffer>| buffer.as_ptr().cast() == address;
         if let Some(position) = self.lent.iter().rposition(is_it) {
             let buffer = self.lent.swap_remove(position);
-            if self.spare.len() < SPARE_MAX {
-                self.spare.push(buffer);
-            }
+            let _ = SPARE.try_with(|spare| {
+                let mut spare = spare.borrow_mut();
+                if spare.len() < SPARE_MAX {
+                    spare.push(buffer);
+                }
+            });
         }
-    }
-
-    pub(super) fn shrink(&mut self) {
-        self.spare = Vec::new();
     }
 }
 
@@ -124,6 +129,9 @@ mod tests {
             assert_eq!(found, content(seed));
         }
         lent.iter().for_each(|it| copies.take_back(it.as_ptr()));
-        assert_eq!((copies.lent.len(), copies.spare.len()), (0, SPARE_MAX));
+        assert_eq!(
+            (copies.lent.len(), SPARE.with_borrow(Vec::len)),
+            (0, SPARE_MAX)
+        );
     }
 }

@@ -271,7 +271,6 @@ impl Connection {
 
     /// Frees memory that only serves as a cache.
     pub(crate) fn shrink(&mut self) {
-        self.copies.shrink();
         if !self.is_quiescent() {
             return;
         }
