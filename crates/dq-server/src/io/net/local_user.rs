@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex};
 use dq_os::lock;
 use dq_wire::Response;
 
-const REFUSAL: &str = "this node has no secret, so it admits only its own user and root: give it and its clients a secret in \
+const REFUSAL: &str = "this node has no secret, so it admits only its own user and root, on direct connections: give it and its clients a secret in \
     DQ_SECRET_FILE, or start it with DQ_INSECURE=true";
 
 /// The check of the connecting user.
@@ -44,14 +44,14 @@ impl OwnUser {
     /// Returns whether an accepted connection may stay. If not, tells the client why.
     pub(super) fn admits(&self, mut stream: &mio::net::TcpStream, peer: SocketAddr) -> bool {
         let ask = |local| diag::owner(&lock(&self.0.kernel), peer, local);
-        // It fails if the client has closed its socket already.
-        let Ok(user) = stream.local_addr().and_then(ask) else {
-            return false;
-        };
-        if user == 0 || user == nix::unistd::geteuid().as_raw() {
+        // It fails if the client has closed its socket already, as a probe does, or if a firewall has redirected it.
+        let user = stream.local_addr().and_then(ask).ok();
+        if user.is_some_and(|it| it == 0 || it == nix::unistd::geteuid().as_raw()) {
             return true;
         }
-        if !self.0.has_logged.swap(true, Ordering::Relaxed) {
+        if let Some(user) = user
+            && !self.0.has_logged.swap(true, Ordering::Relaxed)
+        {
             log::warn!("refused a connection of user {user}: {REFUSAL}");
         }
         let (message, mut response) = (REFUSAL.as_bytes(), Vec::new());
