@@ -6,7 +6,7 @@ use std::io::{self, Write};
 use dq_client::{Pool, Session, TxMode, ValueRef};
 
 use crate::sql::format::{plain, strings};
-use crate::sql::literal::{cast_to_text, literal, portable, quoted, value};
+use crate::sql::literal::{cast_to_text, is_portable, literal, portable, quoted, value};
 use crate::sql::splitter::{ended, words};
 
 /// An SQL expression for a value in a dump. It gives an integer, a literal as a text, or the UTF-8 of a text as a blob. `quote`
@@ -84,6 +84,21 @@ pub(crate) fn objects(is_chosen: impl Fn(&str) -> String) -> String {
          WHERE v.type = 'virtual' AND ({owner}) AND d.type = 'shadow' \
          AND rtrim(d.name, 'abcdefghijklmnopqrstuvwxyz') = v.name || '_'))"
     )
+}
+
+/// A larger value is not copied, since a node that serves the dump may have little memory.
+const LINE_BYTES_MAX: usize = 64 << 10;
+
+/// Writes a large result of [`LITERAL`] that [is portable](is_portable) as it is.
+fn write_large(out: &mut dyn Write, value: &ValueRef<'_>) -> io::Result<()> {
+    let ValueRef::Blob(text) = value else {
+        return out.write_all(&plain(value));
+    };
+    for (index, piece) in text.split(|byte| *byte == b'\'').enumerate() {
+        out.write_all(if index == 0 { b"'" } else { b"''" })?;
+        out.write_all(piece)?;
+    }
+    out.write_all(b"'")
 }
 
 struct Column {
@@ -219,7 +234,16 @@ impl Dump<'_> {
             line.extend_from_slice(head.as_bytes());
             for index in 0..stored.len() {
                 line.extend_from_slice(if index > 0 { b"," } else { b"" });
-                line.extend_from_slice(&match row.get_ref(index)? {
+                let found = row.get_ref(index)?;
+                if let ValueRef::Blob(large) | ValueRef::Text(large) = found
+                    && large.len() > LINE_BYTES_MAX
+                    && is_portable(large)
+                {
+                    self.out.write_all(&std::mem::take(&mut line))?;
+                    write_large(self.out, &found)?;
+                    continue;
+                }
+                line.extend_from_slice(&match found {
                     ValueRef::Blob(text) if text.contains(&0) => cast_to_text(text).into(),
                     ValueRef::Blob(text) => portable(value(&ValueRef::Text(text))),
                     literal => portable(plain(&literal)),

@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use data_encoding::HEXUPPER;
 pub(crate) use dq_backup::internals::sqlite_file::{literal, quoted};
 use dq_client::ValueRef;
-use memchr::memchr;
+use memchr::memchr2;
 
 use super::format::{enclosed, plain};
 
@@ -56,11 +56,16 @@ pub(crate) fn cast_to_text(bytes: &[u8]) -> Vec<u8> {
     format!("CAST({} AS TEXT)", blob(bytes)).into()
 }
 
+/// Returns whether a text can stand between quotes as it is.
+pub(crate) fn is_portable(text: &[u8]) -> bool {
+    memchr2(b'\r', 0, text).is_none() && std::str::from_utf8(text).is_ok()
+}
+
 /// Rewrites a text literal so that it survives editors and other programs: `sqlite3` drops a carriage return at the end
 /// of a line, and bytes that are not UTF-8 would corrupt the file's encoding.
 pub(crate) fn portable(literal: Cow<'_, [u8]>) -> Cow<'_, [u8]> {
     let is_text = literal.first() == Some(&b'\'');
-    if !is_text || (memchr(b'\r', &literal).is_none() && std::str::from_utf8(&literal).is_ok()) {
+    if !is_text || is_portable(&literal) {
         return literal;
     }
     let Ok(text) = std::str::from_utf8(&literal) else {

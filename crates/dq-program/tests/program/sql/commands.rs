@@ -129,7 +129,8 @@ fn dump_loads_in_both_shells() {
     let silent: Outcome = (0, String::new(), String::new());
     let make = "CREATE TABLE user1(x); CREATE TABLE user2(x); CREATE INDEX i2 ON user2(x); CREATE TABLE item(x);
         INSERT INTO user1 VALUES('a'||char(13,10)||'b'),(char(13)),('it''s \\r'||char(13)),('x'||char(10)||'.quit'),
-          (CAST(x'27e427' AS TEXT)),(CAST(x'6100ff' AS TEXT)),(''),(NULL),(0.1),(x'0d0a'),(9e999),('ü');
+          (CAST(x'27e427' AS TEXT)),(CAST(x'6100ff' AS TEXT)),(''),(NULL),(0.1),(x'0d0a'),(9e999),('ü'),
+          (printf('''%.70000c''''', 'x')),(printf('%.70000c', 'x')||char(13)),(zeroblob(40000));
         INSERT INTO item SELECT x FROM user1;";
     assert_eq!(run(&mut shell(&server, "first"), make), silent);
     let query = "SELECT typeof(x), hex(x) FROM user1; SELECT name FROM sqlite_schema ORDER BY 1;";
