@@ -128,7 +128,7 @@ impl Backup {
         if self.database.is_empty() && !self.source.reads_all()? {
             bail!(
                 "{path}: written, but only with the databases that the certificate may read: name those with --database, \
-                 or use one that may read '*'"
+                 or use one that may read '*'. With only one --database, give the path of a file that has its name"
             );
         }
         match (corrupt, source.missing()) {
