@@ -2,6 +2,7 @@
 
 use dq_blackbox::assert_contains;
 use dq_blackbox::http::{post, start};
+use dq_blackbox::program::{Run, dq_server};
 use dq_blackbox::testutil::{self, Sql};
 use dq_blackbox::wire::{Wire, exec};
 use dq_wire::codes::wire::{CONSTRAINT, CONSTRAINT_FOREIGNKEY};
@@ -67,6 +68,35 @@ fn commit_that_would_leave_orphans_fails() {
     ] {
         check(script, CONSTRAINT_FOREIGNKEY, ALL);
     }
+}
+
+#[test]
+fn key_that_sqlite_cannot_check_stops_no_rebuild() {
+    let loose = "CREATE TABLE tag (a); CREATE TABLE use (a REFERENCES tag (a)); PRAGMA foreign_keys = OFF; \
+        INSERT INTO tag VALUES (1); INSERT INTO use VALUES (1); PRAGMA foreign_keys = ON; BEGIN; DROP TABLE tag";
+    for rest in [
+        "CREATE TABLE tag (a, b); INSERT INTO tag VALUES (1, 2); COMMIT",
+        "CREATE TABLE tag (a UNIQUE); !COMMIT; INSERT INTO tag VALUES (1); COMMIT",
+    ] {
+        check(&format!("{loose}; {rest}"), CONSTRAINT_FOREIGNKEY, ALL);
+    }
+}
+
+#[test]
+fn table_in_the_order_of_an_applications_collation_can_be_dropped() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (server, file) = (testutil::single(&[]), dir.path().join("db"));
+    let create =
+        "CREATE TABLE t (a COLLATE NOCASE PRIMARY KEY) WITHOUT ROWID; INSERT INTO t VALUES ('a');
+        PRAGMA writable_schema = ON; UPDATE sqlite_schema SET sql = replace(sql, 'NOCASE', 'own')";
+    (rusqlite::Connection::open(&file).and_then(|db| db.execute_batch(create)))
+        .expect("it is valid");
+    dq_server(["restore", "--server", server.address()])
+        .arg(&file)
+        .succeeds();
+    let db = testutil::pool([&server], "db");
+    db.run("DROP TABLE t");
+    assert_eq!(db.number("SELECT count(*) FROM sqlite_schema"), 0);
 }
 
 #[test]

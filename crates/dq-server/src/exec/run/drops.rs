@@ -24,6 +24,9 @@ use crate::exec::handle::Prepared;
 /// The number of orphans that a foreign key may have if the commit need not check it.
 const UNAFFECTED: i64 = i64::MAX;
 
+/// Stands for that number if the parent has no unique key, so that SQLite cannot count. If it gets one, there may be no orphans.
+const UNCOUNTED: i64 = -1;
+
 /// What the open transaction has dropped.
 #[derive(Debug, Default)]
 pub(in crate::exec) struct Drops {
@@ -116,9 +119,6 @@ impl Drops {
         let Some(table) = db.target_table(sql)?.filter(|_| db.has_foreign_keys()) else {
             return Ok(());
         };
-        if !has_rows(db, &table, &[])? {
-            return Ok(());
-        }
         let mut children = BTreeSet::new();
         for key in foreign_keys(db, &table.schema, &table.name)? {
             if key.parent == table.name && key.is_used(db, &table.schema)? {
@@ -129,6 +129,10 @@ impl Drops {
         let is_risky = children.remove(&table.name) || !self.done.is_empty();
         // Only with foreign keys on does SQLite take the table's own violations off its count.
         if children.is_empty() && (!is_risky || db.has_deferred_violations()) {
+            return Ok(());
+        }
+        // Only now, because a table that is ordered by the application's collation cannot be read.
+        if !has_rows(db, &table, &[])? {
             return Ok(());
         }
         if let Some(child) = children.first().filter(|_| db.autocommit()) {
@@ -162,7 +166,7 @@ impl Drops {
             let count = if is_own || is_first && (key.may_be_deferred || defers_all) {
                 match key.orphans(db, &table.schema) {
                     // The parent has no unique key, which the migration may be about to add.
-                    Err(Error { code: ERROR, .. }) if is_own => 0,
+                    Err(Error { code: ERROR, .. }) if is_own => UNCOUNTED,
                     Err(Error { code: ERROR, .. }) => UNAFFECTED,
                     // They may be the transaction's own.
                     Ok(_) if db.has_deferred_violations() => 0,
@@ -227,7 +231,10 @@ impl Drops {
                         limit
                     }
                     && limit != UNAFFECTED
-                    && key.orphans(db, schema)? > limit
+                    && match key.orphans(db, schema) {
+                        Err(Error { code: ERROR, .. }) if limit == UNCOUNTED => false,
+                        count => count? > limit.max(0),
+                    }
                 {
                     let [table, child, parent] = [&dropped.table.name, &key.child, &key.parent]
                         .map(|name| String::from_utf8_lossy(name));
