@@ -18,9 +18,11 @@ use super::descendants::holds_open;
 use super::import::ORIGINALS;
 use crate::Result;
 
-/// How many entries of subdirectories a scan looks at, since they may hold any number of uploads. The last scan of a
-/// program that has never used dq looks at all.
+/// How many entries of subdirectories a scan looks at, since they may hold any number of uploads.
 const NESTED_MAX: usize = 1000;
+
+/// The same for the last scan of a program that has never used dq. A waiting instance cannot take over meanwhile.
+const LAST_NESTED_MAX: usize = 20_000;
 
 pub(super) struct Bypasses {
     directory: PathBuf,
@@ -82,7 +84,7 @@ impl Bypasses {
     pub(super) fn check(&mut self, is_used: bool, has_ended: bool) -> Result<()> {
         let before = std::mem::take(&mut self.files);
         let nested_max = if has_ended && !is_used {
-            usize::MAX
+            LAST_NESTED_MAX
         } else {
             NESTED_MAX
         };
