@@ -130,6 +130,8 @@ fn only_the_changed_page_waits_and_shows_what_is_committed() {
         let counts = pair.during("UPDATE flag SET n = 6", || {
             assert_eq!([OTHER, FLAG].map(|sql| number(&pair.db, sql)), [7, 5]);
         });
+        // While the entry is in flight, the next read would drop the cache anyway.
+        pair.cluster.node(1).catch_up(TIMEOUT).unwrap();
         assert_eq!(number(&pair.db, FLAG), 6, "SQLite has kept the old page");
         counts
     });
