@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 use std::ops::Range;
+use std::time::{Duration, Instant};
 
 use dq_client::{Parameter, Session, ValueRef};
 use dq_vfs::ColumnRef;
@@ -15,6 +16,9 @@ const INSERT_BYTES: usize = 1 << 20;
 /// The INSERTs are sent once they have this many bytes, counting 16 for each value's encoding.
 const REQUEST_BYTES: usize = 256 << 10;
 
+/// They are also sent after this long, or the node would evict the transaction of a slow pipe as idle.
+const SEND_INTERVAL: Duration = Duration::from_secs(1);
+
 /// Buffered rows of one table.
 pub(crate) struct Batch {
     head: String,
@@ -25,6 +29,7 @@ pub(crate) struct Batch {
     bytes: usize,
     /// Cleared once the server has refused several statements in one request, as C dqlite does.
     sends_several: bool,
+    sent_at: Instant,
 }
 
 struct Insert {
@@ -51,6 +56,7 @@ impl Batch {
             values: 0,
             bytes: 0,
             sends_several: true,
+            sent_at: Instant::now(),
         }
     }
 
@@ -66,8 +72,11 @@ impl Batch {
         };
         if !self.inserts.back().is_some_and(has_room) {
             // A large row may fit only in a request of its own.
-            if self.bytes + bytes + 16 * self.values >= REQUEST_BYTES {
+            if self.bytes + bytes + 16 * self.values >= REQUEST_BYTES
+                || self.sent_at.elapsed() >= SEND_INTERVAL
+            {
                 self.send(target)?;
+                self.sent_at = Instant::now();
             }
             self.inserts.push_back(Insert {
                 sql: self.head.clone(),
