@@ -1,5 +1,7 @@
 //! Steps a job's statements until the job has to return to the node.
 
+use std::sync::LazyLock;
+
 use dq_vfs::{
     Access, Db, MemoryBudget, Notice, SCHEMA_STEPS, Step, Stmt, TxnState, Write, WriteSet,
 };
@@ -17,6 +19,9 @@ use super::{
 use crate::sql::{self, SqlText};
 use crate::transaction::{Disclosure, Report, Statement};
 use drops::Drops;
+
+/// What the machine can spare for the rows that one write holds back.
+static BULK_BYTES: LazyLock<usize> = LazyLock::new(dq_os::memory::for_bulk_work);
 
 pub(super) mod batch;
 pub(super) mod drops;
@@ -475,7 +480,9 @@ impl Run<'_> {
         let commits = holds_rows && db.autocommit();
         let enough = match (commits, holds_rows) {
             (true, _) if self.rights.follows_c_dqlite => LIBRARY_RETURNING_BYTES,
-            (true, _) => RETURNING_BYTES.max(self.rights.values_max / 4),
+            (true, _) => RETURNING_BYTES
+                .max(self.rights.values_max / 4)
+                .min(*BULK_BYTES),
             (false, true) => RETURNING_BYTES,
             (false, false) => ROWS_JOB_BYTES,
         };
