@@ -33,8 +33,7 @@
 //! - With `synchronous=OFF` and the journal mode MEMORY or OFF, switching to exclusive locking in the middle of a
 //!   transaction is noticed only at the close, and loses those commits.
 //! - An absent or empty file with a usual database extension looks like a link, and needs the cluster.
-//! - Databases belong to the owner of the directory. Others have access only if they may write to it, and `chmod` can take that away for as long as it is mounted.
-//! - `cache=shared` and URI parameters for dq have no effect.
+//! - Databases belong to the owner of the directory. `chmod`, `cache=shared` and URI parameters for dq have no effect.
 //! - No file can be created beside a database's resolved path. A symbolic link of your own that leads out of the directory is
 //!   followed, and its target is not replicated.
 //! - The kernel caches closed views until it needs the memory. The mount does not invalidate their names, because that

@@ -41,8 +41,6 @@ pub(crate) struct Tree {
     local: Mutex<Local>,
     views: Mutex<Views>,
     archivers: Mutex<Archivers>,
-    /// The modes that `chmod` has given to databases, by their number.
-    modes: Mutex<BTreeMap<usize, u16>>,
 }
 
 #[derive(Default)]
@@ -109,7 +107,6 @@ impl Tree {
             local: Mutex::new(local),
             views: Mutex::default(),
             archivers: Mutex::default(),
-            modes: Mutex::default(),
         }
     }
 
@@ -330,19 +327,15 @@ impl Tree {
     }
 
     /// A database has the directory's owner. Only those who may write to the directory have access, because it may have
-    /// been a private file in a readable directory. `chmod` can take that access away.
+    /// been a private file in a readable directory.
     fn describe(&self, id: ViewId, part: Part, size: u64) -> Result<FileAttr> {
         let top = self.local().attributes(0)?;
         let modified = self.cluster.get(id)?.status().modified;
         let writers = top.perm & 0o022;
-        let allowed = lock(&self.modes).get(&id.database).map_or(0o777, |it| *it);
         let (kind, perm) = match part {
             Part::Link => (FileType::Symlink, 0o777),
             Part::Directory => (FileType::Directory, top.perm & 0o777),
-            _ => (
-                FileType::RegularFile,
-                0o600 | (writers | writers << 1) & allowed,
-            ),
+            _ => (FileType::RegularFile, 0o600 | writers | writers << 1),
         };
         Ok(FileAttr {
             ino: id.inode(part),
@@ -365,9 +358,6 @@ impl Tree {
         changes: &SetAttr,
         caller: u32,
     ) -> Result<FileAttr> {
-        if let (Node::Replicated(id, Part::Database), Some(mode)) = (node, changes.mode) {
-            lock(&self.modes).insert(id.database, mode.bits());
-        }
         match (node, handle, changes.size) {
             (Node::Local(number), Some(Handle::Local(_, file)), _) => {
                 self.local().change(number, Some(&file), changes)?
@@ -379,7 +369,7 @@ impl Tree {
             (Node::Replicated(id, _), _, Some(size)) if size != self.attributes(node)?.size => {
                 return Err(self.cluster.refuse(&self.cluster.get(id)?.name, NOT_SQLITE));
             }
-            // The cluster stores no owners or times, and programs give up if they cannot set them.
+            // The cluster stores no owners, modes or times, and programs give up if they cannot set them.
             _ => {}
         }
         self.attributes(node)

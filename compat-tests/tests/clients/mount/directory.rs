@@ -58,18 +58,6 @@ fn hard_links_are_one_file() {
 }
 
 #[test]
-fn chmod_takes_access_away_from_the_group() {
-    needs!("sqlite3");
-    let (machine, server) = (or_return!(Machine::new()), testutil::single(&[]));
-    let mode = "stat -L -c %a app.db";
-    let script = format!(
-        "chmod 775 .; {WRITE}; {mode}; chmod 600 app.db; {mode}; {WRITE}; {mode}; chmod 666 app.db; {mode}"
-    );
-    let modes = sh(&server, &["--mount"], &machine.mounted(), &script).succeeds();
-    assert_eq!(modes, "660\n600\n600\n660\n");
-}
-
-#[test]
 fn database_of_another_client_appears() {
     let (machine, server) = (or_return!(Machine::new()), testutil::single(&[]));
     let script = "\"$1\" sql --server \"$2\" --database later 'CREATE TABLE t (x)'
