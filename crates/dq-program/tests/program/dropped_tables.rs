@@ -80,6 +80,10 @@ fn key_that_sqlite_cannot_check_stops_no_rebuild() {
     ] {
         check(&format!("{loose}; {rest}"), CONSTRAINT_FOREIGNKEY, ALL);
     }
+    let beside = "CREATE TABLE tag (a); CREATE TABLE key (id INTEGER PRIMARY KEY); CREATE TABLE use (id REFERENCES key); \
+        INSERT INTO key VALUES (1); INSERT INTO use VALUES (1); ALTER TABLE use ADD a REFERENCES tag (a); \
+        BEGIN; DROP TABLE key; CREATE TABLE key (id INTEGER PRIMARY KEY); !COMMIT; ROLLBACK";
+    check(beside, 1, ALL);
 }
 
 #[test]

@@ -220,7 +220,10 @@ impl Drops {
         for schema in schemas {
             // If that was set after the drop, nobody has counted the earlier orphans.
             let defers_all = defers_all(db)?;
-            for key in foreign_keys(db, schema, b"")? {
+            let keys = foreign_keys(db, schema, b"")?;
+            for key in &keys {
+                // SQLite checks all keys of a table or none, and the others may be sound.
+                let is_only = || keys.iter().filter(|it| it.child == key.child).count() == 1;
                 let names = (key.child.clone(), key.parent.clone());
                 let drops = self.done.iter().filter(|it| it.table.schema == *schema);
                 let limits = drops.map(|it| (it.orphans.get(&names).map_or(0, |count| *count), it));
@@ -232,7 +235,7 @@ impl Drops {
                     }
                     && limit != UNAFFECTED
                     && match key.orphans(db, schema) {
-                        Err(Error { code: ERROR, .. }) if limit == UNCOUNTED => false,
+                        Err(Error { code: ERROR, .. }) if limit == UNCOUNTED && is_only() => false,
                         count => count? > limit.max(0),
                     }
                 {
