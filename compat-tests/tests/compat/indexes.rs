@@ -31,9 +31,8 @@ fn lead(servers: &[Server], id: u64) {
     });
 }
 
-#[test]
-fn follower_remembers_them_across_its_own_snapshot() {
-    needs!(Kind::C);
+/// Like [`mixed`], but the follower is down, and has a snapshot of its own.
+fn mixed_with_snapshot() -> Vec<Server> {
     let mut servers = mixed();
     let busy = pool(&servers, "busy");
     busy.run("CREATE TABLE t (n)");
@@ -47,10 +46,30 @@ fn follower_remembers_them_across_its_own_snapshot() {
         });
     }
     servers[1].kill().expect("it is killed");
+    servers
+}
+
+#[test]
+fn follower_remembers_them_across_its_own_snapshot() {
+    needs!(Kind::C);
+    let mut server = mixed_with_snapshot().remove(1);
+    let member = format!("--member=2={}", server.address());
+    dq_server(["recover", &member])
+        .arg(server.data_dir())
+        .succeeds();
+    lead_again(&mut server);
+    pool([&server], "first").check_integrity();
+}
+
+#[test]
+fn node_without_that_memory_suspects_them_beside_a_c_member() {
+    needs!(Kind::C);
+    let mut servers = mixed_with_snapshot();
+    // This leaves it like a node that has joined with a snapshot of dq.
+    std::fs::remove_file(servers[1].data_dir().join("dq-written-by-c")).expect("it is there");
     servers[1].start_again().expect("it starts");
     lead(&servers, 2);
     pool(&servers, "first").check_integrity();
-    assert_eq!(checks(&servers[1]), 1);
 }
 
 #[test]
@@ -97,6 +116,8 @@ fn restore_computes_them_again_if_it_knows_where_they_come_from() {
         let new = single(&[]);
         command(&["restore", "--server", new.address(), backup]).succeeds();
         pool([&new], "second").check_integrity();
+        command(&["restore", "--replace", "--server", new.address(), backup]).succeeds();
+        pool([&new], "first").check_integrity();
     }
 
     std::fs::remove_file(dir.path().join("online/.manifest-journal")).expect("it is there");

@@ -88,6 +88,21 @@ impl Replica {
         }
     }
 
+    /// Once this node hears a member that runs C dqlite, takes every other version in a header for that of C dqlite. The node may
+    /// have joined with a snapshot of dq, which does not say who has written what.
+    pub(crate) fn suspect_c_dqlite(&mut self) {
+        if !self.raft.members.has_heard_c_last
+            || std::mem::replace(&mut self.databases.suspects_c, true)
+        {
+            return;
+        }
+        for database in self.databases.by_name.values_mut() {
+            let is_foreign =
+                ![0, dq_vfs::sqlite_version()].contains(&database.committed.sqlite_version());
+            database.is_last_written_by_c |= is_foreign && !database.has_page_clients;
+        }
+    }
+
     /// Goes on with the [`Sweep`]. While a member runs C dqlite, it would spoil the indexes for that member.
     pub(crate) fn check_next_database_of_c(&mut self) {
         let leader = self.leadership.leader.as_mut();
@@ -116,7 +131,8 @@ impl Replica {
         let next = next.map(|(name, _)| name.clone());
         leader.sweep = next.clone().map_or(Sweep::Done, Sweep::At);
         if let Some(name) = next {
-            self.start_index_check(&name, true);
+            // A snapshot of C dqlite may also hold an application's database, which no SQL client has asked for.
+            self.start_index_check(&name, true, false);
         }
     }
 
@@ -153,7 +169,8 @@ impl Replica {
             }
         };
         if is_due {
-            self.start_index_check(&opening.name, true);
+            let is_of_c = database.is_last_written_by_c;
+            self.start_index_check(&opening.name, true, is_of_c);
         }
         is_due
     }
@@ -166,11 +183,11 @@ impl Replica {
             .as_ref()
             .and_then(|it| it.index_checks.get(name));
         if self.settings.checks_indexes && latest.is_none_or(|it| it.progress == Progress::Done) {
-            self.start_index_check(name, false);
+            self.start_index_check(name, false, false);
         }
     }
 
-    fn start_index_check(&mut self, name: &Bytes, rebuilds: bool) {
+    fn start_index_check(&mut self, name: &Bytes, rebuilds: bool, is_of_c: bool) {
         let (Some((name, database)), Some(leader)) = (
             self.databases.by_name.get_key_value(name),
             &mut self.leadership.leader,
@@ -191,7 +208,6 @@ impl Replica {
                 began,
             },
         );
-        let is_of_c = database.is_last_written_by_c;
         let (database, term) = (name.clone(), self.raft.driver.term());
         self.out
             .push_back(Output::CheckIndexes(Box::new(IndexCheck {
