@@ -138,7 +138,8 @@ impl Source {
         if let (true, Some(why)) = (options.replace, self.corruption()) {
             bail!("it is corrupt, and nothing was replaced: {why}: restore another backup");
         }
-        let is_guarded = options.replace && has_data && !options.trust_indexes;
+        let is_guarded =
+            options.replace && has_data && !options.trust_indexes && !self.is_reindexed(options);
         if is_guarded && let Some(why) = self.warning() {
             bail!(
                 "nothing was replaced: {why}. If the file is sound, use `dq-server restore --replace --trust-indexes`"
