@@ -88,7 +88,8 @@ impl Directory {
                 );
             }
         }
-        let device = self.top.metadata().map(|it| it.dev()).ok();
+        // Without /proc, `bare` leads nowhere, so the warning below says enough.
+        let mounts = dq_mount::mounts().unwrap_or_default();
         let mut pending = vec![PathBuf::new()];
         while let Some(relative) = pending.pop() {
             if let Err(error) = seal::apply(&self.bare(&relative)) {
@@ -99,9 +100,9 @@ impl Directory {
             }
             let is_directory = |path: &PathBuf| {
                 let file = self.bare(path).symlink_metadata();
-                // Another file system may be a share that other machines write to.
-                file.is_ok_and(|it| it.is_dir() && Some(it.dev()) == device)
-                    && !self.local.contains(path)
+                // What is mounted there may be a share that other machines write to.
+                let is_mounted = mounts.iter().any(|(it, _)| *it == self.path.join(path));
+                file.is_ok_and(|it| it.is_dir()) && !is_mounted && !self.local.contains(path)
             };
             let entries = self.list(&relative).unwrap_or_default();
             pending.extend(entries.into_iter().filter(is_directory));

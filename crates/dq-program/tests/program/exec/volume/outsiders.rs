@@ -148,12 +148,12 @@ fn slow_program_is_left_alone_beside_jobs_and_readers() {
 
 #[test]
 #[ignore = "needs root and FUSE"]
-fn another_file_system_below_the_directory_stays_writable() {
+fn another_mount_below_the_directory_stays_writable() {
     let server = or_return!(node());
     let machine = Machine::with_volume("app", [&server]);
     shell(
         &machine.root,
-        "mkdir -p db/share; mount -t tmpfs -o mode=775 tmpfs db/share",
+        "mkdir -p db/share; mkdir -m 775 share; mount --bind share db/share",
     );
     machine.hold(&["--local=share"]).finish();
     machine.hold(&[]).finish();
