@@ -1,10 +1,13 @@
 //! Reports a failed statement, with its likely cause if SQLite's message does not show that.
 
 use std::io::{self, Write};
+use std::os::fd::AsFd;
 
 use dq_wire::codes::{AUTH, CONSTRAINT, ERROR};
 use dq_wire::rights::REFUSAL_PREFIX;
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
+use super::connection::LOST;
 use super::{Next, Shell};
 use crate::load;
 use crate::sql::hint;
@@ -24,7 +27,13 @@ impl<W: Write> Shell<'_, W> {
             self.link.lose_transaction();
             self.skips_input = true;
         }
-        let text = text + &hint.map_or(String::new(), |hint| format!("; {hint}"));
+        let mut text = text + &hint.map_or(String::new(), |hint| format!("; {hint}"));
+        // Without a prompt, the terminal does not mark a paste. But whoever has entered more cannot have seen this error.
+        let is_unprompted = self.is_typed() && !self.link.announces_waits && self.bail.is_none();
+        if is_unprompted && self.link.has_open_transaction() && has_waiting_input() {
+            self.link.lose_transaction();
+            text = format!("{text}; {LOST}");
+        }
         self.conclude(location, Err(text.into()))
     }
 
@@ -55,4 +64,11 @@ impl<W: Write> Shell<'_, W> {
             _ => None,
         }
     }
+}
+
+/// A terminal hands over one line at a time, so the others are still in the kernel.
+fn has_waiting_input() -> bool {
+    let stdin = io::stdin();
+    let mut input = [PollFd::new(stdin.as_fd(), PollFlags::POLLIN)];
+    poll(&mut input, PollTimeout::ZERO).is_ok_and(|ready| ready > 0)
 }

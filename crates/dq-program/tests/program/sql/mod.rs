@@ -196,12 +196,12 @@ fn error_at_the_prompt_ends_only_a_file_or_what_was_entered_at_once() {
         );
         pool.run("DELETE FROM t");
     }
-    // Typed input has no prompt if the output is piped.
+    // Typed input has no prompt if the output is piped. It goes on after an error, but not with a pasted transaction.
     let mut piped = Command::new("script");
     piped.args(["-qec", &format!("{shell} | cat"), "/dev/null"]);
     run(
         &mut piped,
-        "BEGIN;\nnope;\nINSERT INTO t VALUES (2); COMMIT;\n.quit\n",
+        "nope;\nINSERT INTO t VALUES (2);\nBEGIN;\nnope;\nDELETE FROM t;\nCOMMIT;\n.quit\n",
     );
     assert_eq!(pool.number("SELECT count(*) FROM t"), 1);
 }
