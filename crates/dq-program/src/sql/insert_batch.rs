@@ -67,16 +67,17 @@ impl Batch {
         row: impl ExactSizeIterator<Item = ColumnRef<'v>>,
         bytes: usize,
     ) -> dq_client::Result<()> {
+        if self.sent_at.elapsed() >= SEND_INTERVAL {
+            self.send(target)?;
+            self.sent_at = Instant::now();
+        }
         let has_room = |last: &Insert| {
             last.values.len() + row.len() <= PARAMS_MAX && last.bytes + bytes <= INSERT_BYTES
         };
         if !self.inserts.back().is_some_and(has_room) {
             // A large row may fit only in a request of its own.
-            if self.bytes + bytes + 16 * self.values >= REQUEST_BYTES
-                || self.sent_at.elapsed() >= SEND_INTERVAL
-            {
+            if self.bytes + bytes + 16 * self.values >= REQUEST_BYTES {
                 self.send(target)?;
-                self.sent_at = Instant::now();
             }
             self.inserts.push_back(Insert {
                 sql: self.head.clone(),
