@@ -90,6 +90,8 @@ cases! {
             let (mut harness, [holder, other]) = node();
             harness.machine.set_busy_timeout(1000);
             exec(&mut harness, holder, "CREATE TABLE t (a)");
+            // Outside a transaction, the write would commit before its first row is sent.
+            exec(&mut harness, holder, "BEGIN");
             harness.read(holder, false);
             let sql = format!("{NUMBERS} INSERT INTO t SELECT i FROM n RETURNING {ROW}");
             harness.send(holder, &harness::query(&sql));
