@@ -280,6 +280,8 @@ fn writes_are_refused_when_both_followers_are_full() {
 #[ignore = "needs root"]
 fn write_too_large_for_the_followers_gets_an_error() {
     let small = or_return!(SmallCluster::start(["200m", "32m", "32m"]));
+    // A write of every page would be chunked, and so fail for certain.
+    small.pool.run("CREATE TABLE untouched (a)");
     let large = "INSERT INTO t VALUES (zeroblob(50000000))";
     assert_contains!(
         fails_with(10, small.pool.execute(large, ())),
