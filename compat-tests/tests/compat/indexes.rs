@@ -1,5 +1,7 @@
 //! Indexes on `round`, which C dqlite's SQLite computes differently.
 
+use dq_blackbox::point_in_time::Location;
+use dq_blackbox::point_in_time::follower::Follower;
 use dq_blackbox::program::{Run, dq_server};
 use dq_blackbox::servers::{Kind, Options, Server};
 use dq_blackbox::testutil::*;
@@ -128,5 +130,49 @@ fn restore_computes_them_again_if_it_knows_where_they_come_from() {
         pool([&new], "second").check_integrity();
     } else {
         assert!(said.contains("an index differs"), "{said}");
+    }
+}
+
+#[test]
+fn restore_computes_them_again_after_a_backup_during_the_migration() {
+    needs!(Kind::C);
+    let dir = tempfile::tempdir().expect("a directory");
+    let command = |arguments: &[&str]| {
+        let mut command = dq_server(arguments);
+        command.current_dir(&dir);
+        command
+    };
+    let mut servers = mixed_with_snapshot();
+    // The snapshot has the other two, whereas this one is in the log.
+    servers[1].start_again().expect("it starts");
+    pool(&servers, "third").run(PRICES);
+    lead(&servers, 2);
+    let server = servers[1].address().to_owned();
+    command(&["backup", "--server", &server, "online"]).succeeds();
+    let location = Location::directory(&dir.path().join("followed"));
+    let follower = Follower::start(&location, &server, "1s", &[]);
+    wait_for(TIMEOUT, "a full backup", || {
+        command(&["restore", "--latest", "--to=copied", "followed"])
+            .outcome()
+            .0
+    });
+    drop(follower);
+    servers[1].kill().expect("it is killed");
+    command(&["backup", "offline", "--dir"])
+        .arg(servers[1].data_dir())
+        .succeeds();
+    for backup in [
+        &["online"][..],
+        &["offline"],
+        &["copied"],
+        &["followed", "--latest"],
+    ] {
+        let new = single(&[]);
+        command(&["restore", "--server", new.address()])
+            .args(backup)
+            .succeeds();
+        for database in ["first", "third"] {
+            pool([&new], database).check_integrity();
+        }
     }
 }

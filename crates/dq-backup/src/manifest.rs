@@ -1,5 +1,6 @@
 //! The manifest of a backup: the name, size and checksum of each database, so that a restore notices what is missing.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Component, Path};
@@ -33,9 +34,6 @@ pub struct Manifest {
     /// The [tenure](crate::scheduled::Owner::tenure) of the cluster that has made a scheduled backup.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) owner: Option<String>,
-    /// The databases come from C dqlite, whose SQLite has computed their indexes.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub(crate) c_dqlite: bool,
     #[serde(flatten)]
     pub(crate) packing: Packing,
     /// Its databases.
@@ -55,6 +53,9 @@ pub struct Record {
     /// The database had a damaged page, and the file is only a note about that.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) damaged: bool,
+    /// C dqlite's SQLite has computed the database's indexes.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) c_dqlite: bool,
 }
 
 impl Manifest {
@@ -65,7 +66,6 @@ impl Manifest {
             changes: None,
             index: None,
             owner: None,
-            c_dqlite: false,
             files: Vec::new(),
         }
     }
@@ -84,7 +84,16 @@ impl Manifest {
             size,
             sha256,
             damaged: false,
+            c_dqlite: false,
         });
+    }
+
+    /// Marks the listed files of these databases as C dqlite's.
+    pub(crate) fn mark_as_of_c(&mut self, databases: &[Vec<u8>]) {
+        let databases = BTreeSet::from_iter(databases);
+        for record in &mut self.files {
+            record.c_dqlite = databases.contains(&record.database());
+        }
     }
 
     pub(crate) fn encode(&self) -> Result<String> {

@@ -54,8 +54,8 @@ pub struct Fetched {
     pub files: Files,
     /// The time of their state, if it was chosen with `--latest` or `--at`.
     pub time: Option<Time>,
-    /// Who has written them.
-    pub provenance: Provenance,
+    /// Who has written each file, unless that is unknown.
+    provenances: BTreeMap<PathBuf, Provenance>,
     /// Holds the files, unless they are the backup's own.
     temporary: Option<StagingDir>,
 }
@@ -66,9 +66,9 @@ pub enum Provenance {
     /// A file without a manifest.
     #[default]
     Unknown,
-    /// A backup of dq, whose databases have to come back as they were.
+    /// A database in a backup of dq, which has to come back as it was.
     Dq,
-    /// A backup of C dqlite.
+    /// A database in a backup, as C dqlite has left it.
     CDqlite,
 }
 
@@ -78,13 +78,27 @@ impl Fetched {
         Fetched {
             files,
             time: None,
-            provenance: Provenance::Unknown,
+            provenances: BTreeMap::new(),
             temporary,
         }
     }
 
-    pub(crate) fn of(self, provenance: Provenance) -> Fetched {
-        Fetched { provenance, ..self }
+    /// Marks the files as those of a backup, given whether C dqlite has written each of them in turn.
+    pub(crate) fn of_backup(mut self, are_of_c: impl IntoIterator<Item = bool>) -> Fetched {
+        for ((_, path), is_of_c) in self.files.iter().zip(are_of_c) {
+            let provenance = if is_of_c {
+                Provenance::CDqlite
+            } else {
+                Provenance::Dq
+            };
+            self.provenances.insert(path.clone(), provenance);
+        }
+        self
+    }
+
+    /// Returns who has written one of the files.
+    pub fn provenance(&self, path: &Path) -> Provenance {
+        self.provenances.get(path).copied().unwrap_or_default()
     }
 
     /// Moves one of the files to a new path. The backup's own are copied.
@@ -228,13 +242,7 @@ impl Stored {
 
     /// Returns the selected databases, or all if none is selected, once each of them has been verified.
     pub fn fetch(&self, selected: &[String], keys: &Identities) -> Result<Fetched> {
-        let Some(Manifest {
-            files,
-            packing,
-            c_dqlite,
-            ..
-        }) = self.manifest()?
-        else {
+        let Some(Manifest { files, packing, .. }) = self.manifest()? else {
             return self.fetch_unverified(selected);
         };
         if selected.is_empty() {
@@ -243,12 +251,7 @@ impl Stored {
         let named = files.into_iter().map(|file| (file.database(), file));
         let chosen = self.select(named.collect(), selected)?.into_iter();
         let records: Vec<Record> = chosen.map(|(_, record)| record).collect();
-        let provenance = if c_dqlite {
-            Provenance::CDqlite
-        } else {
-            Provenance::Dq
-        };
-        Ok(self.fetch_records(&records, &packing, keys)?.of(provenance))
+        self.fetch_records(&records, &packing, keys)
     }
 
     /// Returns these databases of the manifest, once each of them has been verified.
@@ -272,8 +275,9 @@ impl Stored {
             .map(|it| (it.database(), (it.path.clone(), it.size)));
         let fetched = self.localize(paths.collect())?;
         self.verify(&fetched, records)?;
+        let are_of_c = records.iter().map(|it| it.c_dqlite);
         if packing.is_plain() {
-            return Ok(fetched);
+            return Ok(fetched.of_backup(are_of_c));
         }
         let _task = progress::begin(|it| it.unmeasured("unpacking"));
         let (directory, mut files) = (scratch("unpack")?, Vec::new());
@@ -282,7 +286,7 @@ impl Stored {
             packing.unpack(packed, &path, keys)?;
             files.push((name.clone(), path));
         }
-        Ok(Fetched::new(files, Some(directory)))
+        Ok(Fetched::new(files, Some(directory)).of_backup(are_of_c))
     }
 
     fn verify(&self, fetched: &Fetched, records: &[Record]) -> Result<()> {

@@ -84,10 +84,9 @@ impl BackupDir {
         })
     }
 
-    /// Records whether the databases come from C dqlite.
-    pub fn of_c_dqlite(mut self, is_of_c: bool) -> BackupDir {
-        self.manifest.c_dqlite = is_of_c;
-        self
+    /// Records that C dqlite has computed the indexes of these databases, once they are written.
+    pub fn mark_as_of_c(&mut self, databases: &[Vec<u8>]) {
+        self.manifest.mark_as_of_c(databases);
     }
 
     /// Gives the files names that object stores can hold.

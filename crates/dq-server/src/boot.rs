@@ -27,6 +27,7 @@ use crate::io::disk::checkpoint::{Checkpoint, Checkpoints, hard_links, name_of};
 use crate::io::disk::erasure_marker;
 use crate::io::disk::lease_file;
 use crate::node::databases::apply::Databases;
+use crate::node::leader::indexes::is_snapshot_of_c;
 use crate::node::{Replica, Start};
 use crate::offline;
 use damage::Doubt;
@@ -253,8 +254,7 @@ impl<D: Disk> Loaded<D> {
     ) -> (Replica, LogWriter<D>) {
         // A program that embeds the C library has crashed with its node, and sends nothing again.
         let expects_repeats = self.has_crashed && !settings.follows_c_dqlite;
-        // C dqlite names a snapshot after the time, whereas dq only counts those of the same entry.
-        let has_snapshot_of_c = self.snapshot.as_ref().is_some_and(|it| it.timestamp > 100);
+        let has_snapshot_of_c = self.snapshot.as_ref().is_some_and(is_snapshot_of_c);
         let driver = if settings.read_leases {
             self.driver.with_read_leases()
         } else {

@@ -1,5 +1,6 @@
 //! Reads data directories without running a node on them.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
@@ -9,15 +10,17 @@ use dq_raft::log::recover::analyze;
 use dq_raft::log::{identity, succession};
 use dq_raft::{
     DiskError, EntryKind, LogEntry, OpenError, RecoverError, RecoverOptions, SnapshotError,
+    SnapshotMeta,
 };
 use dq_vfs::Vfs;
 use dq_wire::Role;
 
 use crate::boot::stale;
 use crate::io::disk::checkpoint::list::Opener;
-use crate::io::disk::{directory, snapshot};
+use crate::io::disk::{directory, snapshot, written_by_c};
 use crate::node::databases;
 use crate::node::databases::apply::{self, Databases, EntryError};
+use crate::node::leader::indexes;
 
 /// An error from reading a directory's databases.
 #[derive(Debug)]
@@ -41,8 +44,8 @@ pub struct Contents {
     pub databases: Databases,
     /// A warning if the log is known to be incomplete, meaning that acknowledged writes may be missing.
     pub missing: Option<String>,
-    /// dq has never run on the directory.
-    pub is_of_c: bool,
+    /// The databases whose indexes C dqlite has computed, and no leader has checked since.
+    pub of_c: Vec<Vec<u8>>,
 }
 
 /// Returns the databases in a stopped node's directory, with every log entry applied. The last entries may never have
@@ -191,18 +194,46 @@ fn read_with<D: Disk>(
         databases.clone_from(&initial);
     }
     databases.retain(|(_, version)| !version.is_empty_database());
-    let is_of_c = matches!(identity::read(disk), Ok(None));
+    let of_c = of_c_dqlite(disk, recovered.snapshot.as_ref(), &entries, &databases);
     Ok(Contents {
         databases,
         missing,
-        is_of_c,
+        of_c,
     })
+}
+
+/// Returns the databases that C dqlite has written last, as a node would know them after applying these entries.
+fn of_c_dqlite<D: Disk>(
+    disk: &D,
+    snapshot: Option<&SnapshotMeta>,
+    entries: &[&LogEntry],
+    databases: &Databases,
+) -> Vec<Vec<u8>> {
+    let targets = entries.iter().filter_map(|entry| target_of(entry));
+    let last_bases = BTreeMap::from_iter(targets);
+    let known = written_by_c::read(disk);
+    let is_of_c = |name: &[u8], version: u32| match last_bases.get(name) {
+        Some(base) => indexes::is_entry_of_c(*base),
+        None => {
+            snapshot.is_some_and(indexes::is_snapshot_of_c) || known.get(name) == Some(&version)
+        }
+    };
+    let versions = databases
+        .iter()
+        .map(|(name, it)| (name, it.sqlite_version()));
+    let of_c = versions.filter(|(name, version)| *version > 0 && is_of_c(name, *version));
+    of_c.map(|(name, _)| name.to_vec()).collect()
 }
 
 /// Returns the name of the database that an entry changes.
 fn database_of(entry: &LogEntry) -> Option<Vec<u8>> {
+    Some(target_of(entry)?.0)
+}
+
+/// Like [`stale::target`], for an entry.
+fn target_of(entry: &LogEntry) -> Option<(Vec<u8>, u64)> {
     let command = (entry.kind == EntryKind::Command).then(|| entry.payload.to_bytes())?;
-    Some(stale::target(&command)?.0.to_vec())
+    stale::target(&command).map(|(name, base)| (name.to_vec(), base))
 }
 
 impl fmt::Display for ReadError {

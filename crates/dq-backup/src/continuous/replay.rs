@@ -7,6 +7,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use dq_wire::pages::VersionId;
+use dq_wire::sqlite_header::SQLITE_VERSION;
 use dq_wire::tick::{ABSENT, Change};
 
 use super::history::{Base, History, nearest};
@@ -118,6 +119,8 @@ struct Copies {
     directory: StagingDir,
     /// Each database's file, and the version that it should hold.
     files: BTreeMap<Vec<u8>, (PathBuf, VersionId)>,
+    /// The databases that C dqlite had written at the time of the full backup, with the SQLite version in their headers.
+    of_c: BTreeMap<Vec<u8>, [u8; 4]>,
     created: u64,
 }
 
@@ -126,6 +129,7 @@ impl Copies {
         let mut copies = Copies {
             directory: temporary::directory("replay")?,
             files: BTreeMap::new(),
+            of_c: BTreeMap::new(),
             created: 0,
         };
         for (name, source) in &full.files {
@@ -135,6 +139,9 @@ impl Copies {
                 file.write_all_at(&WAL, JOURNAL_MODE_AT as u64)?;
                 tick::id_of_file(file)
             })?;
+            if full.provenance(source) == Provenance::CDqlite {
+                (copies.of_c).insert(name.clone(), with_file(&path, sqlite_version)?);
+            }
             copies.files.insert(name.clone(), (path, id));
         }
         Ok(copies)
@@ -162,7 +169,7 @@ impl Copies {
 
     /// Verifies the files, and makes them standalone databases again.
     fn finish(self) -> Result<Fetched> {
-        let mut files = Vec::new();
+        let (mut files, mut are_of_c) = (Vec::new(), Vec::new());
         for (name, (path, id)) in self.files {
             if with_file(&path, tick::id_of_file)? != id {
                 let name = quoted(&name);
@@ -173,10 +180,18 @@ impl Copies {
             with_file(&path, |file| {
                 file.write_all_at(&ROLLBACK_JOURNAL, JOURNAL_MODE_AT as u64)
             })?;
+            // A leader's check of the indexes, a restore and an application all replace the version.
+            are_of_c.push(self.of_c.get(&name) == Some(&with_file(&path, sqlite_version)?));
             files.push((name, path));
         }
-        Ok(Fetched::new(files, Some(self.directory)).of(Provenance::Dq))
+        Ok(Fetched::new(files, Some(self.directory)).of_backup(are_of_c))
     }
+}
+
+fn sqlite_version(file: &File) -> io::Result<[u8; 4]> {
+    let mut version = [0; 4];
+    file.read_exact_at(&mut version, SQLITE_VERSION as u64)?;
+    Ok(version)
 }
 
 fn with_file<T>(path: &Path, work: impl FnOnce(&File) -> io::Result<T>) -> Result<T> {

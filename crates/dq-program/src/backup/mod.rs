@@ -157,7 +157,9 @@ impl Backup {
                 .collect(),
             names => names.iter().map(|name| name.clone().into_bytes()).collect(),
         };
-        let mut directory = BackupDir::create(&self.path)?.of_c_dqlite(source.is_of_c());
+        // Before they are read, since the leader may check them in between.
+        let of_c = source.of_c(&listed)?;
+        let mut directory = BackupDir::create(&self.path)?;
         let (mut written, mut corrupt, mut unread) = (0, 0, Vec::new());
         for name in &listed {
             let text = String::from_utf8_lossy(name);
@@ -198,6 +200,7 @@ impl Backup {
             (0, []) => bail!("there are no databases"),
             (0, unread) => bail!("cannot read {}", unread.join(", ")),
             _ => {
+                directory.mark_as_of_c(&of_c);
                 directory.write_manifest()?;
                 directory.finish(&self.path)?;
             }
@@ -330,14 +333,16 @@ impl Opened {
         }
     }
 
-    fn is_of_c(&self) -> bool {
-        match self {
-            // Only dq can list its databases.
-            Opened::Cluster(cluster) => {
-                (cluster.database_names()).is_err_and(|it| it.kind() == ErrorKind::Protocol)
-            }
-            Opened::Directory(contents, _) => contents.is_of_c,
-        }
+    /// Returns the databases whose indexes C dqlite has computed. If it leads, those are all of the listed ones.
+    fn of_c(&self, listed: &[Vec<u8>]) -> Result<Vec<Vec<u8>>> {
+        Ok(match self {
+            Opened::Cluster(cluster) => match cluster.database_names() {
+                // Only dq can list its databases.
+                Err(error) if error.kind() == ErrorKind::Protocol => listed.to_vec(),
+                _ => cluster.databases_of_c_dqlite()?,
+            },
+            Opened::Directory(contents, _) => contents.of_c.clone(),
+        })
     }
 
     fn names(&self) -> Result<Vec<Vec<u8>>> {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use clap::{ArgGroup, Args};
 use dq_backup::internals::store::{self, Entry};
 use dq_backup::internals::{
-    BackupDir, Download, Fetched, Files, History, Identities, Provenance, Stored, TakeOver, Time,
+    BackupDir, Download, Fetched, History, Identities, Provenance, Stored, TakeOver, Time,
     file_name, file_names, is_user_data, quoted, replay,
 };
 use dq_client::{Cluster, Connection};
@@ -143,7 +143,7 @@ impl Restore {
         } else {
             Source::of_file
         };
-        let checked = check(&fetched.files, read)?;
+        let checked = check(&fetched, read)?;
         if fetched.time.is_some() || self.to.is_some() {
             refuse_corrupt(&checked)?;
         }
@@ -152,7 +152,6 @@ impl Restore {
             in_parts: self.in_parts,
             trust_indexes: self.trust_indexes,
             is_restore: true,
-            provenance: fetched.provenance,
         };
         match &self.to {
             Some(directory) => write_directory(&fetched, &checked, directory)?,
@@ -313,10 +312,7 @@ impl Choice {
             return replay(history, end, selected, keys);
         }
         let entry = list::latest(&store, &entries, |backup| {
-            refuse_corrupt(&check(
-                &backup.fetch(selected, keys)?.files,
-                Source::of_file,
-            )?)
+            refuse_corrupt(&check(&backup.fetch(selected, keys)?, Source::of_file)?)
         })?;
         check_is_latest(entry.time.into())?;
         let backup = Stored::of(&store, &entry.name());
@@ -347,7 +343,11 @@ impl Import {
         temporary::delete_on_signal()?;
         check_is_file(&self.file)?;
         let files = vec![(self.database.clone().into_bytes(), self.file.clone())];
-        let (checked, options) = (check(&files, Source::of_file_or_dump)?, Options::default());
+        let fetched = Fetched::new(files, None);
+        let (checked, options) = (
+            check(&fetched, Source::of_file_or_dump)?,
+            Options::default(),
+        );
         load_all(
             &self.target,
             &to_load(&self.target, checked, options)?,
@@ -364,14 +364,15 @@ struct Checked<'f> {
 }
 
 /// Runs SQLite's check on all files, before any of them is used.
-fn check(files: &Files, read: fn(&Path) -> Result<Source>) -> Result<Vec<Checked<'_>>> {
+fn check(fetched: &Fetched, read: fn(&Path) -> Result<Source>) -> Result<Vec<Checked<'_>>> {
     let mut checked = Vec::new();
-    for (name, path) in files {
+    for (name, path) in &fetched.files {
         let _spinner = progress::spinner(&format!("checking {}", quoted(name)));
-        let source = read(path).map_err(|error| {
+        let mut source = read(path).map_err(|error| {
             let (path, name) = (path.display(), quoted(name));
             format!("{path} (database {name}): {error}; nothing was loaded")
         })?;
+        source.provenance = fetched.provenance(path);
         checked.push(Checked { name, path, source });
     }
     Ok(checked)
@@ -398,8 +399,7 @@ fn warn(name: &[u8], source: &Source) {
 
 /// Puts the files into a new directory, which is then a backup like any other.
 fn write_directory(fetched: &Fetched, checked: &[Checked<'_>], path: &Path) -> Result<()> {
-    let mut directory =
-        BackupDir::create(path)?.of_c_dqlite(fetched.provenance == Provenance::CDqlite);
+    let mut directory = BackupDir::create(path)?;
     let mut lines = String::new();
     for Checked { name, source, .. } in checked {
         warn(name, source);
@@ -408,6 +408,8 @@ fn write_directory(fetched: &Fetched, checked: &[Checked<'_>], path: &Path) -> R
         let bytes = directory.add(name, |to| fetched.move_out(source.path(), to))?;
         lines += &format!("{text}: {bytes} bytes\n");
     }
+    let of_c = (checked.iter()).filter(|it| it.source.provenance == Provenance::CDqlite);
+    directory.mark_as_of_c(&Vec::from_iter(of_c.map(|it| it.name.to_vec())));
     directory.write_manifest()?;
     directory.finish(path)?;
     Ok(io::stdout().write_all(lines.as_bytes())?)

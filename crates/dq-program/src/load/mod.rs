@@ -66,8 +66,6 @@ pub(crate) struct Options {
     pub(crate) trust_indexes: bool,
     /// The command is `restore`, which a cluster admits even if its backup location belongs to another.
     pub(crate) is_restore: bool,
-    /// Decides what happens to an index that differs from what the nodes compute.
-    pub(crate) provenance: Provenance,
 }
 
 /// A file that has been checked, and is ready to be loaded. It is not kept open, since there may be thousands.
@@ -76,6 +74,8 @@ pub(crate) struct Source {
     /// The result of SQLite's check.
     checked: Result<Findings, String>,
     form: Form,
+    /// Decides what happens to an index that differs from what the nodes compute.
+    pub(crate) provenance: Provenance,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -110,6 +110,7 @@ impl Source {
             input,
             checked,
             form,
+            provenance: Provenance::Unknown,
         })
     }
 
@@ -147,7 +148,7 @@ impl Source {
         }
         // Rebuilding the index would spoil it for the SQLite that wrote it, and keeping it gives the nodes wrong results.
         if self.has_other_index()
-            && options.provenance == Provenance::Unknown
+            && self.provenance == Provenance::Unknown
             && !options.trust_indexes
         {
             bail!(
@@ -256,7 +257,7 @@ impl Source {
 
     /// Returns whether the nodes compute the indexes again. All clients of C dqlite send SQL, so none has a SQLite of its own.
     pub(crate) fn is_reindexed(&self, options: Options) -> bool {
-        options.provenance == Provenance::CDqlite
+        self.provenance == Provenance::CDqlite
             && !options.trust_indexes
             && self.has_other_index()
             && !self.has_other_order()

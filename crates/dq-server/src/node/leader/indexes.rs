@@ -11,8 +11,10 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use bytes::Bytes;
+use dq_raft::SnapshotMeta;
 use dq_wire::Role;
 
+use crate::node::databases::{EMPTY_BASE, FINGERPRINT_TAG};
 use crate::node::request::open::OpenRequest;
 use crate::node::{Output, Replica};
 
@@ -69,6 +71,16 @@ pub(crate) enum Sweep {
     NotBegun,
     At(Bytes),
     Done,
+}
+
+/// Returns whether C dqlite has written an entry with this transaction id, in which dq states the entry's base.
+pub(crate) fn is_entry_of_c(tx_id: u64) -> bool {
+    tx_id & (FINGERPRINT_TAG | EMPTY_BASE) == 0
+}
+
+/// C dqlite names a snapshot after the time, whereas dq only counts those of the same entry.
+pub(crate) fn is_snapshot_of_c(snapshot: &SnapshotMeta) -> bool {
+    snapshot.timestamp > 100
 }
 
 impl Replica {

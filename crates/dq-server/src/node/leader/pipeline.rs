@@ -12,7 +12,7 @@ use dq_wire::command::trailer;
 use super::congestion::Congestion;
 use super::head::{BatchEffect, Head};
 use crate::node::databases::apply::{self, Change, EntryError};
-use crate::node::databases::{EMPTY_BASE, FINGERPRINT_TAG};
+use crate::node::leader::indexes::is_entry_of_c;
 use crate::node::{Output, Replica};
 
 /// A leader's writes that are not applied yet: batches waiting to be proposed, and entries in flight.
@@ -250,7 +250,7 @@ impl Replica {
             }
             Change::Nothing => return Ok(None),
         };
-        let is_from_c = frames.tx_id & (FINGERPRINT_TAG | EMPTY_BASE) == 0;
+        let is_from_c = is_entry_of_c(frames.tx_id);
         let applied = self.databases.apply(entry.term, frames)?;
         Ok(applied.map(|(name, version)| {
             if let Some(database) = self.databases.by_name.get_mut(&name) {
