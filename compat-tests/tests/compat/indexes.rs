@@ -176,3 +176,33 @@ fn restore_computes_them_again_after_a_backup_during_the_migration() {
         }
     }
 }
+
+#[test]
+fn restore_keeps_stored_values_and_rows_that_have_become_duplicates() {
+    needs!(Kind::C);
+    let old = start(Kind::C, Options::default());
+    let source = pool([&old], "shop");
+    source.run(PRICES);
+    source.run(
+        "CREATE TABLE tag (x, cents AS (round(x, 2)) STORED); CREATE UNIQUE INDEX one ON tag (round(x, 2));
+        INSERT INTO tag VALUES (1.0); INSERT OR IGNORE INTO tag VALUES (1.005)",
+    );
+    let query = "SELECT group_concat(cents) FROM tag NOT INDEXED";
+    let before: String = source.query_one(query, ()).expect("a row");
+    let dir = tempfile::tempdir().expect("a directory");
+    let backup = dir.path().join("backup");
+    pool([&old], "other").run("CREATE TABLE t (n)");
+    dq_server(["backup", "--server", old.address()])
+        .args(["--database=shop", "--database=other"])
+        .arg(&backup)
+        .succeeds();
+
+    let new = single(&[]);
+    dq_server(["restore", "--server", new.address()])
+        .arg(&backup)
+        .succeeds();
+    let copy = pool([&new], "shop");
+    assert_eq!(copy.query_one::<String>(query, ()).expect("a row"), before);
+    let checked = copy.query_one::<String>("PRAGMA integrity_check(price)", ());
+    assert_eq!(checked.expect("a row"), "ok");
+}

@@ -218,10 +218,7 @@ fn of_c_dqlite<D: Disk>(
             snapshot.is_some_and(indexes::is_snapshot_of_c) || known.get(name) == Some(&version)
         }
     };
-    let versions = databases
-        .iter()
-        .map(|(name, it)| (name, it.sqlite_version()));
-    let of_c = versions.filter(|(name, version)| *version > 0 && is_of_c(name, *version));
+    let of_c = (databases.iter()).filter(|(name, it)| is_of_c(name, it.sqlite_version()));
     of_c.map(|(name, _)| name.to_vec()).collect()
 }
 

@@ -30,6 +30,8 @@ pub const ENCODING: usize = 56;
 pub const VALID_FOR: usize = 92;
 /// The version of the SQLite that last wrote the header. A load, and dq's VFS for applications, store 0 instead.
 pub const SQLITE_VERSION: usize = 96;
+/// What a restore stores at [`SQLITE_VERSION`] to have the leader check the indexes that C dqlite has computed.
+pub const UNCHECKED_VERSION: u32 = 1;
 
 /// Returns whether page 1 starts with [`PREFIX`], with any number of reserved bytes.
 pub fn has_prefix(page: &[u8; crate::PAGE_SIZE]) -> bool {

@@ -437,9 +437,7 @@ pub(crate) fn load(
     source: &Source,
     options: Options,
 ) -> Result<Counts> {
-    if !source.is_reindexed(options) {
-        warn(database, source);
-    }
+    warn(database, source);
     // A large load is the very thing that can make a busy leader miss its heartbeats.
     let mut repeats = if options.in_parts { 0 } else { REPEATS_MAX };
     loop {
@@ -454,6 +452,13 @@ pub(crate) fn load(
             Err(error) if error.is::<LeaderLost>() && repeats > 0 => {
                 log::warn!("database {}: {error}; trying again", quoted(database));
                 repeats -= 1;
+            }
+            Ok(counts) if source.is_reindexed(options) => {
+                // The check begins when a client opens the database, which those that are already connected do not do.
+                connect(target, database).map_err(|error| {
+                    format!("it was loaded, but the leader has yet to check its indexes: {error}")
+                })?;
+                return Ok(counts);
             }
             loaded => return loaded,
         }

@@ -11,7 +11,7 @@ use dq_os::file::with_suffix;
 use dq_vfs::PAGE_SIZE;
 use dq_vfs::sqlite_image::convert_page_size;
 use dq_wire::codes::AUTH;
-use dq_wire::sqlite_header::{self, ENCODING, PAGE_COUNT, SQLITE_VERSION};
+use dq_wire::sqlite_header::{self, ENCODING, PAGE_COUNT, SQLITE_VERSION, UNCHECKED_VERSION};
 use indicatif::{HumanBytes, ProgressBar};
 
 use super::input::Input;
@@ -97,8 +97,14 @@ impl Image {
         Ok(!download.has_wal()?)
     }
 
-    /// Sends all pages inside a transaction, whose COMMIT replaces the database with them.
-    pub(crate) fn send(&self, session: &mut Session, bar: &ProgressBar) -> Result<()> {
+    /// Sends all pages inside a transaction, whose COMMIT replaces the database with them. With `is_unchecked`, the leader
+    /// checks its indexes for the next client.
+    pub(crate) fn send(
+        &self,
+        session: &mut Session,
+        is_unchecked: bool,
+        bar: &ProgressBar,
+    ) -> Result<()> {
         let (path, bytes) = (&self.input.path, self.bytes);
         let file = File::open(path).map_err(|error| at(path, &error))?;
         let mut file = file.take(bytes);
@@ -117,8 +123,9 @@ impl Image {
                 pages[PAGE_COUNT..PAGE_COUNT + 4].copy_from_slice(&size.to_be_bytes());
                 // The copy of a file in WAL mode is still marked as one.
                 pages[16..20].copy_from_slice(&HEADER);
-                // The file may be an application's, whose indexes no node must rebuild.
-                pages[SQLITE_VERSION..][..4].fill(0);
+                // Any other file may be an application's, whose indexes no node must rebuild.
+                let version = if is_unchecked { UNCHECKED_VERSION } else { 0 };
+                pages[SQLITE_VERSION..][..4].copy_from_slice(&version.to_be_bytes());
             }
             let count = (pages.len() / PAGE_SIZE) as i64;
             let sql = "SELECT dq_put_pages(?, ?)";

@@ -27,12 +27,14 @@ mod script;
 use std::error::Error;
 use std::fmt;
 use std::fs::File;
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use dq_backup::internals::{Download, Provenance};
 use dq_client::{ErrorKind, Outcome, Session};
 use dq_vfs::Vfs;
 use dq_wire::codes::FULL;
+use dq_wire::sqlite_header::{SQLITE_VERSION, UNCHECKED_VERSION};
 use indicatif::ProgressBar;
 
 use self::by_pages::Image;
@@ -74,6 +76,8 @@ pub(crate) struct Source {
     /// The result of SQLite's check.
     checked: Result<Findings, String>,
     form: Form,
+    /// The [`SQLITE_VERSION`] in its header.
+    sqlite_version: u32,
     /// Decides what happens to an index that differs from what the nodes compute.
     pub(crate) provenance: Provenance,
 }
@@ -106,7 +110,12 @@ impl Source {
             Form::Sql => Ok(Findings::default()),
             _ => input.open()?.check().map_err(|error| error.to_string()),
         };
+        let mut version = [0; 4];
+        // SQLite takes a file without a header for an empty database.
+        let _ = File::open(&input.path)
+            .and_then(|it| it.read_exact_at(&mut version, SQLITE_VERSION as u64));
         Ok(Source {
+            sqlite_version: u32::from_be_bytes(version),
             input,
             checked,
             form,
@@ -149,6 +158,7 @@ impl Source {
         // Rebuilding the index would spoil it for the SQLite that wrote it, and keeping it gives the nodes wrong results.
         if self.has_other_index()
             && self.provenance == Provenance::Unknown
+            && !self.is_reindexed(options)
             && !options.trust_indexes
         {
             bail!(
@@ -226,7 +236,7 @@ impl Source {
         let counts = match &image {
             Ok((image, counts)) => {
                 bar.set_position(counts.rows);
-                let sent = image.send(session, bar);
+                let sent = image.send(session, self.is_reindexed(options), bar);
                 sent.map_err(|error| undone(&*error, format!("{error}{}; {left}", hint(&*error))))?;
                 *counts
             }
@@ -255,12 +265,17 @@ impl Source {
         (self.checked.as_ref()).is_ok_and(|it| it.index_warning().is_some())
     }
 
-    /// Returns whether the nodes compute the indexes again. All clients of C dqlite send SQL, so none has a SQLite of its own.
+    /// Returns whether the leader has to check the indexes, as it would have in the cluster that the file comes from.
     pub(crate) fn is_reindexed(&self, options: Options) -> bool {
-        self.provenance == Provenance::CDqlite
-            && !options.trust_indexes
-            && self.has_other_index()
+        self.has_other_index()
             && !self.has_other_order()
+            && !options.trust_indexes
+            && match self.sqlite_version {
+                // An application has written it, or a load.
+                0 => false,
+                UNCHECKED_VERSION => true,
+                _ => self.provenance == Provenance::CDqlite,
+            }
     }
 
     fn has_other_order(&self) -> bool {
@@ -287,9 +302,6 @@ impl Source {
         }
         if self.form == Form::Built && by_pages::are_forbidden(session) {
             bail!("only an admin may send pages");
-        }
-        if self.is_reindexed(options) {
-            bail!("C dqlite has computed an index differently, which --trust-indexes would keep");
         }
         if must_index && by_sql::is_possible(file, session)? {
             bail!("the node has to compute its indexes");

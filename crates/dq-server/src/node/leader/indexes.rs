@@ -13,6 +13,7 @@ use std::ops::Bound;
 use bytes::Bytes;
 use dq_raft::SnapshotMeta;
 use dq_wire::Role;
+use dq_wire::sqlite_header::UNCHECKED_VERSION;
 
 use crate::node::databases::{EMPTY_BASE, FINGERPRINT_TAG};
 use crate::node::request::open::OpenRequest;
@@ -55,8 +56,8 @@ pub(crate) type IndexChecks = BTreeMap<Bytes, Latest>;
 #[derive(Debug)]
 pub(crate) struct Latest {
     progress: Progress,
-    /// The history that the database had. A restore starts another.
-    history: u64,
+    /// Identifies the schema that the database had. A restore always changes it.
+    schema: (u64, u32),
     /// When it began, in milliseconds.
     began: u64,
 }
@@ -168,13 +169,14 @@ impl Replica {
         let written_by = database.committed.sqlite_version();
         // Any other version may be that of an application, unless the log or the snapshot shows that C dqlite has written it.
         let is_of_node = self.settings.sqlite_versions.contains(&written_by);
-        let has_changed = is_of_node
-            && written_by != dq_vfs::sqlite_version()
-            && database.page_commit_at.is_none();
+        let has_changed = written_by == UNCHECKED_VERSION
+            || is_of_node
+                && written_by != dq_vfs::sqlite_version()
+                && database.page_commit_at.is_none();
         let is_due = match leader.index_checks.get(&opening.name) {
             Some(it) if it.progress == Progress::Rebuilding => return true,
             Some(it) if it.progress == Progress::Failed => self.now >= it.began + RETRY_MS,
-            Some(it) if it.history == database.committed.history() => false,
+            Some(it) if it.schema == database.committed.schema_id() => false,
             _ => {
                 (has_changed || database.is_last_written_by_c && written_by > 0)
                     && !database.committed.holds_nothing()
@@ -211,12 +213,12 @@ impl Replica {
         } else {
             Progress::Watching
         };
-        let (history, began) = (database.committed.history(), self.now);
+        let (schema, began) = (database.committed.schema_id(), self.now);
         leader.index_checks.insert(
             name.clone(),
             Latest {
                 progress,
-                history,
+                schema,
                 began,
             },
         );

@@ -260,10 +260,9 @@ impl Replica {
             b"report",
         ];
         // Not in the report, which is passed on to users who may not see these names.
-        let of_c = self.written_by_c().into_iter();
-        let of_c =
-            of_c.filter(|(name, version)| *version > 0 && conn.access.allows(Right::Read(name)));
-        let of_c = Vec::from_iter(of_c.flat_map(|(name, _)| name.into_iter().chain([0])));
+        let of_c = self.written_by_c().into_keys();
+        let of_c = of_c.filter(|name| conn.access.allows(Right::Read(name)));
+        let of_c = Vec::from_iter(of_c.flat_map(|name| name.into_iter().chain([0])));
         let report = self.report(conn).write();
         let leader = self.leadership.leader.as_ref();
         let silent = leader.map(|leader| {
