@@ -184,6 +184,10 @@ fn restore_keeps_stored_values_and_rows_that_have_become_duplicates() {
     let source = pool([&old], "shop");
     source.run(PRICES);
     source.run(
+        "CREATE INDEX lowered ON price (round(x, 2), lower(typeof(x)));
+        CREATE INDEX collated ON price (round(x, 2), typeof(x) COLLATE NOCASE)",
+    );
+    source.run(
         "CREATE TABLE tag (x, cents AS (round(x, 2)) STORED); CREATE UNIQUE INDEX one ON tag (round(x, 2));
         INSERT INTO tag VALUES (1.0); INSERT OR IGNORE INTO tag VALUES (1.005)",
     );

@@ -57,6 +57,9 @@ const INDEXES: &str = "SELECT iif(l.wr AND i.origin = 'pk', l.name, i.name), EXI
     (SELECT group_concat(name) FROM pragma_table_xinfo(l.name) WHERE hidden = 2) \
     FROM pragma_table_list l, pragma_index_list(l.name) i WHERE l.type = 'table'";
 
+/// The functions that round real numbers, which releases of SQLite do differently.
+const ROUNDING: &str = "round,printf";
+
 /// Selects the application's tables from `sqlite_schema s` and `pragma_table_list l`.
 const TABLES: &str = "FROM sqlite_schema s \
                       JOIN pragma_table_list l ON l.schema = 'main' AND l.name = s.name \
@@ -112,16 +115,20 @@ pub struct Findings {
     indexes: BTreeSet<String>,
     /// Whether one of them has a collation.
     pub has_other_order: bool,
+    /// Whether one of them points to a redefined function or collation, rather than to another release of SQLite.
+    pub has_redefined: bool,
 }
 
 impl Findings {
+    /// Returns the statements that rebuild the indexes which were computed differently.
+    pub fn remedy(&self) -> String {
+        let indexes = self.indexes.iter();
+        Vec::from_iter(indexes.map(|name| format!("REINDEX {}", quoted(name)))).join("; ")
+    }
+
     /// Returns the warning about indexes that were computed differently, with the remedy.
     pub fn index_warning(&self) -> Option<String> {
-        let remedy = self
-            .indexes
-            .iter()
-            .map(|name| format!("REINDEX {}", quoted(name)));
-        let remedy = remedy.collect::<Vec<_>>().join("; ");
+        let remedy = self.remedy();
         (!remedy.is_empty()).then(|| {
             format!(
                 "an index differs from what dq's SQLite computes: another release of SQLite or a redefined function or \
@@ -281,6 +288,9 @@ impl SqliteFile {
             if let Some(row) = index {
                 findings.indexes.insert(name.to_owned());
                 findings.has_other_order |= row[2] == b"1";
+                let sql = String::from_utf8_lossy(&row[3]);
+                findings.has_redefined |= (row[2] == b"1" || mentions_any(&sql, "lower,upper"))
+                    && !mentions_any(&sql, ROUNDING);
             } else if self.is_about_external_content(&finding)? {
                 findings.note.get_or_insert(finding.into_owned());
             } else {

@@ -437,7 +437,9 @@ pub(crate) fn load(
     source: &Source,
     options: Options,
 ) -> Result<Counts> {
-    warn(database, source);
+    if !source.is_reindexed(options) {
+        warn(database, source);
+    }
     // A large load is the very thing that can make a busy leader miss its heartbeats.
     let mut repeats = if options.in_parts { 0 } else { REPEATS_MAX };
     loop {
@@ -454,10 +456,7 @@ pub(crate) fn load(
                 repeats -= 1;
             }
             Ok(counts) if source.is_reindexed(options) => {
-                // The check begins when a client opens the database, which those that are already connected do not do.
-                connect(target, database).map_err(|error| {
-                    format!("it was loaded, but the leader has yet to check its indexes: {error}")
-                })?;
+                source.reindex(|| connect(target, database))?;
                 return Ok(counts);
             }
             loaded => return loaded,

@@ -31,7 +31,7 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use dq_backup::internals::{Download, Provenance};
-use dq_client::{ErrorKind, Outcome, Session};
+use dq_client::{Connection, ErrorKind, Outcome, Session};
 use dq_vfs::Vfs;
 use dq_wire::codes::FULL;
 use dq_wire::sqlite_header::{SQLITE_VERSION, UNCHECKED_VERSION};
@@ -265,10 +265,10 @@ impl Source {
         (self.checked.as_ref()).is_ok_and(|it| it.index_warning().is_some())
     }
 
-    /// Returns whether the leader has to check the indexes, as it would have in the cluster that the file comes from.
+    /// Returns whether the indexes that differ are rebuilt, as they would have been in the cluster that the file comes from.
     pub(crate) fn is_reindexed(&self, options: Options) -> bool {
         self.has_other_index()
-            && !self.has_other_order()
+            && self.checked.as_ref().is_ok_and(|it| !it.has_redefined)
             && !options.trust_indexes
             && match self.sqlite_version {
                 // An application has written it, or a load.
@@ -276,6 +276,17 @@ impl Source {
                 UNCHECKED_VERSION => true,
                 _ => self.provenance == Provenance::CDqlite,
             }
+    }
+
+    /// Rebuilds the indexes that differ, in a session that `open` begins after the load.
+    ///
+    /// Opening the database starts the leader's check, which also deals with duplicates. That is not enough, because a
+    /// client that was connected before may have overwritten the header, and a leader on 0.10.0 ignores it.
+    pub(crate) fn reindex(&self, open: impl FnOnce() -> Result<Connection>) -> Result<()> {
+        let remedy = self.checked.as_ref().map_err(String::clone)?.remedy();
+        let rebuilt = open().and_then(|mut session| Ok(session.execute_batch(&remedy)?));
+        rebuilt
+            .map_err(|error| format!("it was loaded, but still needs `{remedy}`: {error}").into())
     }
 
     fn has_other_order(&self) -> bool {

@@ -183,7 +183,7 @@ impl Replica {
             }
         };
         if is_due {
-            let is_of_c = database.is_last_written_by_c;
+            let is_of_c = database.is_last_written_by_c || written_by == UNCHECKED_VERSION;
             self.start_index_check(&opening.name, true, is_of_c);
         }
         is_due
