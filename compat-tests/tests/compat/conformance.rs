@@ -15,16 +15,12 @@ use dq_blackbox::servers::Kind;
 const AT_ONCE: usize = 4;
 
 /// The cases that a proxy answers differently, or that do not apply to it, with the reason.
-const NOT_THROUGH_PROXY: [(&str, &str); 6] = [
+const NOT_THROUGH_PROXY: [(&str, &str); 5] = [
     ("20b,29b,48,126b,217", "they ask a follower"),
     ("55,222-233", "a proxy refuses changes to the members"),
     (
         "220-221,234-240",
         "they ask other nodes, or expect the errors of a failover, which a proxy hides",
-    ),
-    (
-        "188",
-        "the node sees the half-close only after it has queued the write, and then takes it for a cancellation",
     ),
     (
         "194",
