@@ -232,11 +232,12 @@ impl Restore {
 
 impl Choice {
     /// Returns the selected databases, or all if none is selected, from a store, one backup or one file.
+    #[cfg(target_os = "linux")]
     pub(crate) fn fetch(&self, path: &Path, selected: &[String]) -> Result<Fetched> {
         self.fetch_as_of(path, selected, None)
     }
 
-    /// Like [`Choice::fetch`], but takes the state that was the latest at this time.
+    /// Like `fetch`, but takes the state that was the latest at this time.
     fn fetch_as_of(&self, path: &Path, selected: &[String], time: Option<Time>) -> Result<Fetched> {
         store::refuse_secrets(&path.to_string_lossy())?;
         // The path may be a symbolic link or `.`.
