@@ -15,13 +15,14 @@ use dq_blackbox::servers::Kind;
 const AT_ONCE: usize = 4;
 
 /// The cases that a proxy answers differently, or that do not apply to it, with the reason.
-const NOT_THROUGH_PROXY: [(&str, &str); 5] = [
+const NOT_THROUGH_PROXY: [(&str, &str); 6] = [
     ("20b,29b,48,126b,217", "they ask a follower"),
     ("55,222-233", "a proxy refuses changes to the members"),
     (
         "220-221,234-240",
         "they ask other nodes, or expect the errors of a failover, which a proxy hides",
     ),
+    ("188b", "it is only about C dqlite"),
     (
         "194",
         "each client has its own thread in a proxy, so a response to one does not show that another's write has arrived",
