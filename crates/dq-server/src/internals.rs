@@ -44,6 +44,11 @@ pub mod offline {
     pub use crate::offline::*;
 }
 
+/// Parsers for the values of options.
+pub mod options {
+    pub use crate::options::*;
+}
+
 /// The decisions of repair.
 pub mod repair {
     pub use crate::repair::{Action, Observation, Repair, Source};

@@ -211,6 +211,7 @@ mod join;
 mod metrics;
 mod node;
 mod offline;
+mod options;
 mod reader;
 mod repair;
 #[cfg(feature = "tokio")]

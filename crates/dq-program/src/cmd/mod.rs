@@ -14,6 +14,5 @@ mod running;
 pub(crate) mod secret;
 pub(crate) mod statements;
 pub(crate) mod status;
-mod units;
 #[cfg(target_os = "linux")]
 pub(crate) mod volume;

@@ -5,6 +5,7 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use dq_server::internals::options;
 
 use crate::Result;
 use crate::connect::Target;
@@ -30,7 +31,7 @@ pub(crate) struct Status {
     #[arg(long, conflicts_with = "json")]
     watch: bool,
     /// Wait up to this long for all nodes to have their roles and data before reporting, such as 2m. A bare number is in seconds.
-    #[arg(long, value_name = "DURATION", conflicts_with = "watch", value_parser = crate::cmd::units::seconds)]
+    #[arg(long, value_name = "DURATION", conflicts_with = "watch", value_parser = options::seconds)]
     wait: Option<Duration>,
 }
 

@@ -28,6 +28,7 @@ use clap::builder::NonEmptyStringValueParser;
 use clap::{ArgGroup, Args};
 use dq_client::internals::pages::Reads;
 use dq_mount::Mount;
+use dq_server::internals::options;
 use dq_sqlite_vfs::{environment, stubs, usage};
 use dq_wire::lease::Fence;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
@@ -38,7 +39,6 @@ use self::guard::{Control, Guard};
 use self::lease::{Candidate, Lease, Release};
 use self::preload::Preload;
 use self::signals::Signals;
-use super::units;
 use crate::Result;
 use crate::connect::{Target, with_connection_advice};
 
@@ -87,7 +87,7 @@ pub(crate) struct Exec {
     #[arg(long, value_name = "DURATION", default_value = "7s", requires = "leased", value_parser = lease_duration)]
     lease: Duration,
     /// How long to wait for the cluster before giving up.
-    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = units::seconds)]
+    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = options::seconds)]
     wait: Duration,
     /// Start the program even if the certificate may only read its databases.
     #[arg(long)]
@@ -284,7 +284,7 @@ fn raise_descriptor_limit(program: &mut Command) -> Result<()> {
 }
 
 fn lease_duration(text: &str) -> Result<Duration, &'static str> {
-    Some(units::seconds(text)?)
+    Some(options::seconds(text)?)
         .filter(|duration| (Duration::from_secs(3)..=Duration::from_secs(3600)).contains(duration))
         .ok_or("expected a duration between 3s and 1h")
 }

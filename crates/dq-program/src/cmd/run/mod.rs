@@ -14,12 +14,12 @@ use clap::{Args, ValueEnum};
 use crossbeam_channel::{Receiver, bounded, select_biased, unbounded};
 use dq_raft::{OpenError, RecoverError, SnapshotError};
 use dq_server::internals::dial::check_reachable;
+use dq_server::internals::options::Unit;
 use dq_server::internals::{BOOTSTRAP_ID, Fault};
 use dq_server::{BindAddr, Node, NodeBuilder, ReadMode, RoleTargets, StartError, TlsConfig};
 use dq_wire::disk::names::LOCK_FILE;
 use nix::sys::signal::{SigSet, Signal};
 
-use super::units::Unit;
 use crate::backup::options::Schedule;
 use crate::connect::{Tls, Unprotected, trimmed};
 use crate::lock_holder::holder;

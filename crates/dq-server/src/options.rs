@@ -5,20 +5,25 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use clap::builder::TypedValueParser;
-use dq_server::internals::page_memory;
+use crate::handle::page_memory;
 
 /// The unit in which an option counts.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Unit {
+pub enum Unit {
+    /// Milliseconds.
     Ms,
+    /// Kibibytes.
     KiB,
+    /// Mebibytes.
     MiB,
 }
 
 impl Unit {
     /// Returns a parser that converts a value to this unit, and accepts it within `range`.
-    pub(crate) fn within(self, range: RangeInclusive<u64>) -> impl TypedValueParser<Value = u64> {
+    pub fn within(
+        self,
+        range: RangeInclusive<u64>,
+    ) -> impl Fn(&str) -> Result<u64, String> + Clone {
         move |text: &str| {
             let (amount, per_unit, name) = match self {
                 Unit::Ms => (
@@ -45,7 +50,10 @@ impl Unit {
 }
 
 /// Parses a duration, of which a bare number is in seconds.
-pub(crate) fn seconds(text: &str) -> Result<Duration, &'static str> {
+///
+/// # Errors
+/// A message for the user.
+pub fn seconds(text: &str) -> Result<Duration, &'static str> {
     duration(text, Duration::from_secs)
 }
 
