@@ -84,6 +84,16 @@ impl Driver {
         }
     }
 
+    /// Returns the id of the member that has this node's vote in the current term; 0 if none has.
+    pub fn voted_for(&self) -> u64 {
+        self.raw.raft.vote
+    }
+
+    /// Returns the last index that is durable here.
+    pub fn stored_index(&self) -> u64 {
+        self.raw.raft.raft_log.persisted
+    }
+
     /// Returns the last index in memory.
     pub fn last_index(&self) -> u64 {
         self.raw.raft.raft_log.last_index()
