@@ -365,6 +365,7 @@ impl NodeObject {
             // C dqlite has no such limit, so applications have no way to raise it.
             .client_memory(isize::MAX as u64)
             .follow_c_dqlite()
+            .null_in_typed_columns(false)
             .outlasts_lease(false)
             .roles(self.manages_roles.then_some(self.targets))
             .cluster_identity(false);

@@ -94,7 +94,7 @@ pub struct Settings {
     /// empty date, even to clients that name a VFS.
     pub null_in_typed_columns: bool,
     /// The programs were written for C dqlite and cannot be changed. So keep its behaviour where dq has a safer one: for
-    /// DROP TABLE, for misnumbered and missing parameters, for NULL in typed columns, and for a Go transaction that has lost its leader.
+    /// DROP TABLE, for misnumbered and missing parameters, and for a Go transaction that has lost its leader.
     pub follows_c_dqlite: bool,
     /// Whether followers hold leases too, in [`ReadMode::Lease`](dq_raft::ReadMode::Lease).
     pub read_leases: bool,

@@ -151,8 +151,7 @@ impl Replica {
         if conn.session.is_some() {
             return self.refuse(conn, 5, "a database for this connection is already open");
         }
-        let sends_null = self.settings.null_in_typed_columns && !self.settings.follows_c_dqlite;
-        match OpenRequest::new(name, flags, vfs, sends_null) {
+        match OpenRequest::new(name, flags, vfs, self.settings.null_in_typed_columns) {
             Ok(mut opening) => {
                 opening.id = id.filter(|_| !opening.read_only && !opening.for_pages);
                 let state = State::AwaitingLeader(Task::Open(opening));
