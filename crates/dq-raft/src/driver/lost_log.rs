@@ -142,7 +142,7 @@ impl Driver {
         let Some(goal) = lost.goal else {
             return;
         };
-        let index = self.last_index().min(self.stored_index());
+        let index = self.durable_index();
         let term = self.term_at(index).unwrap_or(0);
         if rank(EntryId { index, term }) >= rank(goal) {
             self.lost_log = None;

@@ -90,8 +90,8 @@ impl Driver {
     }
 
     /// Returns the last index that is durable here.
-    pub fn stored_index(&self) -> u64 {
-        self.raw.raft.raft_log.persisted
+    pub fn durable_index(&self) -> u64 {
+        self.last_index().min(self.stored_index())
     }
 
     /// Returns the last index in memory.
