@@ -113,6 +113,8 @@ pub struct Plan {
     pub receipt_clients: usize,
     /// Number of clients whose transactions read before they write, and act on what they are told.
     pub transaction_clients: usize,
+    /// Number of clients that keep asking whether a list has changed.
+    pub polling_clients: usize,
     /// Run in-process reads on the nodes.
     pub program_reads: bool,
     /// Check after every step that the holders of leases have all committed entries. Operators can break that.
@@ -296,6 +298,7 @@ impl Plan {
             page_keeps: 0,
             receipt_clients: 0,
             transaction_clients: 0,
+            polling_clients: 0,
             program_reads,
             checks_read_leases: false,
             without_read_leases: 0,
@@ -458,6 +461,17 @@ impl Plan {
         (self.mode, self.think) = (ReadMode::Lease, 10 * MS);
         (self.snapshot_threshold, self.snapshot_trailing) = (100, 500);
         (self.chaos, self.fault_interval) = (2000 * MS, 200 * MS);
+    }
+
+    /// Lets clients poll leaders that are cut off, and that take longer to step down than the others take to replace them.
+    pub fn stress_confirmations(&mut self) {
+        self.mode = ReadMode::Quorum;
+        self.polling_clients = 6;
+        self.think = 10 * MS;
+        self.faults = vec![Fault::Isolate, Fault::Pause];
+        self.first_fault = SECOND;
+        self.chaos = 6000 * MS;
+        self.fault_interval = 1000 * MS;
     }
 
     /// Returns a plan in which followers read under leases all the time, among any faults that leave clocks and disks truthful.

@@ -4,6 +4,7 @@ pub(crate) mod admin;
 pub(crate) mod interrupts;
 pub(crate) mod pages;
 pub(crate) mod pipeline;
+pub(crate) mod polls;
 pub(crate) mod receipts;
 pub(crate) mod sticky_client;
 pub(crate) mod transactions;

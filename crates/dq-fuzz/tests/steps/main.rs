@@ -2,6 +2,7 @@
 
 mod batches;
 mod bulk_budget;
+mod confirmations;
 mod deltas;
 mod disconnects;
 mod early_results;

@@ -1,4 +1,4 @@
-//! Mutants that let a transaction act on data that has changed, or on a commit that is lost.
+//! Mutants that let a transaction act on data that has changed, on a commit that is lost, or on what a replaced leader says.
 
 #[path = "../../../dq-fuzz/tests/steps/serial_order.rs"]
 mod serial_order;
@@ -17,6 +17,9 @@ cases! {
     rollback_answered_early: EarlyRollback => |mutant| simulate(mutant, true);
     zero_count_answered_early: EarlyZeroCount => |mutant| waits(mutant, "DELETE FROM t WHERE a = 0");
     early_results_without_the_setting: EarlyResultsUnasked => |mutant| simulate(mutant, false);
+    query_needs_no_confirmation: QueryIndependent => poll;
+    error_needs_no_confirmation: ErrorIndependent => poll;
+    query_after_commit_needs_no_confirmation: ScriptIndependent => poll;
 }
 
 fn compare(mutant: &str) {
@@ -27,6 +30,15 @@ fn simulate(mutant: &str, early_results: bool) {
     is_found(mutant, 100, |seed| {
         let mut plan = Plan::with_default_timeouts(&mut seeded(seed), &[]);
         plan.stress_transactions(true, early_results);
+        let report = dq_sim::run_plan(seed, plan, seeded(!seed), false);
+        report.failures.into_iter().next()
+    });
+}
+
+fn poll(mutant: &str) {
+    is_found(mutant, 30, |seed| {
+        let mut plan = Plan::with_default_timeouts(&mut seeded(seed), &[]);
+        plan.stress_confirmations();
         let report = dq_sim::run_plan(seed, plan, seeded(!seed), false);
         report.failures.into_iter().next()
     });

@@ -147,6 +147,12 @@ impl Watch {
     }
 }
 
+/// Returns whether a voter gets fast heartbeats. One that is being sent a snapshot would refuse them, which looks like refusing
+/// the snapshot.
+fn watches(peer: &PeerState) -> bool {
+    peer.features.failure_detector && peer.snapshot.is_none()
+}
+
 impl Driver {
     /// Enables the failure detector; before [`Driver::start`]. Its durations are meant for the default timeouts.
     pub fn with_failure_detector(mut self) -> Driver {
@@ -392,13 +398,24 @@ impl Driver {
         peers.filter(|(_, peer)| peer.runs_dq.is_some())
     }
 
-    /// Returns the voters that get fast heartbeats. One that is being sent a snapshot would refuse them, which looks like
-    /// refusing the snapshot.
+    /// Returns the voters that get fast heartbeats.
     fn watching_voters(&self) -> impl Iterator<Item = u64> {
         let voters = self.responsive_voters();
-        voters
-            .filter(|(_, peer)| peer.features.failure_detector && peer.snapshot.is_none())
-            .map(|(id, _)| id)
+        voters.filter(|(_, peer)| watches(peer)).map(|(id, _)| id)
+    }
+
+    /// Returns whether a majority has answered this leader within the last two heartbeats. If not, it is probably cut off.
+    pub fn hears_majority(&self, now_ms: u64) -> bool {
+        self.majority(|id| {
+            let is_fast = self.detector.is_enabled && self.peers.get(&id).is_some_and(watches);
+            let interval = if is_fast {
+                HEARTBEAT_MS
+            } else {
+                self.options.heartbeat_ms
+            };
+            let heard_at = self.contacts.get(&id);
+            heard_at.is_some_and(|at| now_ms <= at + 2 * interval)
+        })
     }
 
     /// Appends a barrier if a voter that has just responded needs one before its heartbeats can be marked again. In an

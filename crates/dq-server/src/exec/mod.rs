@@ -485,6 +485,10 @@ fn run_with(job: Job, on_slow: Option<&Notice>) -> Finished {
             run.refresh = Some(run.refresh(&mut handle));
         }
     });
+    if let Work::Batch(_) = work {
+        // Its results have a count and a row id, whatever the statements are.
+        run.report.disclose(Disclosure::Progress);
+    }
     if let Outcome::Failed { code, message, .. } = &mut outcome {
         run.report.disclose(Disclosure::Data);
         if *code == NOMEM && MemoryBudget::was_exceeded() {

@@ -228,7 +228,7 @@ impl fmt::Debug for Results {
 }
 
 /// Returns whether a statement only begins, ends or nests a transaction, and takes no lock.
-fn is_control(prepared: &Prepared) -> bool {
+pub(super) fn is_control(prepared: &Prepared) -> bool {
     let actions = prepared.stmt.actions();
     // EXPLAIN has columns, and executes nothing.
     (actions.controls_transaction || actions.controls_savepoint)

@@ -2,7 +2,7 @@
 
 use dq_wire::codes::wire::{ABORT_ROLLBACK, ERROR, IOERR, NOMEM};
 
-use super::Disclosure::{Data, Nothing, Progress};
+use super::Disclosure::{Beginning, Control, Data, Nothing, Progress, Schema};
 use super::*;
 
 const COMMITTED: u64 = 10;
@@ -11,6 +11,16 @@ const UNIQUE: u64 = CONSTRAINT | 8 << 8;
 
 const WRITING: Stage = Stage::Writing { is_explicit: true };
 const RETURNING: Stage = Stage::Writing { is_explicit: false };
+
+const DEFAULTS: Circumstances = Circumstances {
+    refresh: false,
+    early_results: false,
+    hears_majority: true,
+};
+const EARLY_RESULTS: Circumstances = Circumstances {
+    early_results: true,
+    ..DEFAULTS
+};
 
 /// The first query of a transaction that can be refreshed.
 const FIRST_QUERY: Statement = Statement {
@@ -101,7 +111,9 @@ fn retry_reads_the_head_until_a_write_has_succeeded() {
         transaction.end_request();
         // The ROLLBACK has waited for the head of that time, but a busy row has changed again since.
         assert_eq!(
-            transaction.response_waits_for(None, false, false).version,
+            transaction
+                .response_waits_for(None, false, DEFAULTS)
+                .version,
             HEAD
         );
         let retry = transaction.begin_job();
@@ -115,7 +127,7 @@ fn retry_reads_the_head_until_a_write_has_succeeded() {
 
 #[test]
 fn stale_transaction_waits_for_the_lock_only_if_it_can_be_refreshed() {
-    // Whether its write is refused at once; the code if it gets no lock, and what its ROLLBACK then waits for.
+    // Whether its write is refused at once; the code if it gets no lock, and what its session then depends on.
     for (stage, version, cannot_write, code, waits_for) in [
         (Stage::None, 0, false, BUSY, 0),
         (Stage::Begun, 0, false, BUSY, 0),
@@ -138,7 +150,7 @@ fn stale_transaction_waits_for_the_lock_only_if_it_can_be_refreshed() {
         let mut transaction = after_job(stage, version, Nothing);
         assert_eq!(transaction.cannot_write(), cannot_write, "{stage:?}");
         assert_eq!(transaction.refuse_write(HEAD), code, "{stage:?}");
-        let wait = transaction.response_waits_for(None, false, false);
+        let wait = transaction.response_waits_for(None, false, DEFAULTS);
         assert_eq!(wait.version, waits_for, "{stage:?}");
     }
 }
@@ -170,18 +182,60 @@ fn response_waits_for_what_it_tells() {
         ),
     ] {
         let transaction = after_job(stage, HEAD, disclosure);
-        for (early_results, version) in [false, true].into_iter().zip(versions) {
+        for (node, version) in [DEFAULTS, EARLY_RESULTS].into_iter().zip(versions) {
             let expected = Wait {
                 version,
                 confirmation,
                 is_early: version == 0 && failure.is_none(),
             };
-            let wait = transaction.response_waits_for(failure, has_published, early_results);
+            let wait = transaction.response_waits_for(failure, has_published, node);
             assert_eq!(
                 wait, expected,
                 "{transaction:?}, {failure:?}, {has_published}"
             );
         }
+    }
+}
+
+#[test]
+fn response_that_tells_nothing_about_the_data_needs_no_confirmation() {
+    let refresh = Circumstances {
+        refresh: true,
+        ..DEFAULTS
+    };
+    let cut_off = Circumstances {
+        hears_majority: false,
+        ..DEFAULTS
+    };
+    // What a request's statements tell, and what its response waits for.
+    for (told, stage, node, version, confirmation) in [
+        (&[Beginning][..], Stage::Begun, DEFAULTS, 0, false),
+        (&[Beginning], Stage::Begun, cut_off, 0, true),
+        (&[Beginning], Stage::Begun, refresh, HEAD, false),
+        (&[Control], Stage::None, DEFAULTS, 0, false),
+        (&[Control], Stage::None, cut_off, 0, false),
+        (&[Control], Stage::None, refresh, HEAD, false),
+        (&[Control, Beginning], Stage::Begun, cut_off, 0, true),
+        (&[Beginning, Control], Stage::None, cut_off, 0, true),
+        (&[Schema], Stage::None, DEFAULTS, HEAD, false),
+        (&[Schema], WRITING, EARLY_RESULTS, HEAD, false),
+        (&[Control, Data], Stage::None, DEFAULTS, HEAD, true),
+        (&[Data, Beginning], Stage::Begun, DEFAULTS, HEAD, true),
+        (&[Beginning, Progress], WRITING, DEFAULTS, HEAD, true),
+        (&[], Stage::None, DEFAULTS, HEAD, true),
+    ] {
+        let mut transaction = Transaction::default();
+        run(&mut transaction, stage, |report| {
+            report.pin(HEAD);
+            told.iter().for_each(|it| report.disclose(*it));
+        });
+        let expected = Wait {
+            version,
+            confirmation,
+            is_early: false,
+        };
+        let wait = transaction.response_waits_for(None, false, node);
+        assert_eq!(wait, expected, "{told:?}, {node:?}");
     }
 }
 
@@ -193,7 +247,9 @@ fn disclosure_adds_up_within_a_request() {
             report.disclose(Progress)
         });
         assert_eq!(
-            transaction.response_waits_for(None, false, true).is_early,
+            transaction
+                .response_waits_for(None, false, EARLY_RESULTS)
+                .is_early,
             is_early
         );
         transaction.end_request();
@@ -217,12 +273,12 @@ fn confirmation_lasts_as_long_as_the_version_that_it_covers() {
         let mut transaction = after_job(confirmed, HEAD, Data);
         transaction.confirmed();
         run(&mut transaction, next, |_| {});
-        let wait = transaction.response_waits_for(None, false, false);
+        let wait = transaction.response_waits_for(None, false, DEFAULTS);
         assert_eq!(wait.confirmation, needs_another, "{confirmed:?}, {next:?}");
         transaction.rolled_back();
         assert!(
             transaction
-                .response_waits_for(None, false, false)
+                .response_waits_for(None, false, DEFAULTS)
                 .confirmation
         );
     }
@@ -238,7 +294,7 @@ fn confirmation_does_not_pass_to_the_next_transaction_of_the_same_job() {
                 report.begins_anew();
             }
         });
-        let wait = transaction.response_waits_for(None, false, false);
+        let wait = transaction.response_waits_for(None, false, DEFAULTS);
         assert_eq!(wait.confirmation, begins_anew);
     }
 }

@@ -94,6 +94,9 @@ impl World {
         for _ in 0..self.plan.transaction_clients {
             self.spawn(MAIN, timeout, |c| transactions::run(c, think, early));
         }
+        for _ in 0..self.plan.polling_clients {
+            self.spawn(MAIN, timeout, |c| workload::polls::run(c, think));
+        }
         let plan = self.plan.clone();
         for number in 0..plan.page_clients {
             let database = [MAIN, SCRATCH, MAIN, workload::SECOND][number % 4];

@@ -51,3 +51,17 @@ fn transactions_with_early_results_end_only_on_committed_data() {
 fn refreshed_transactions_with_early_results_end_only_on_committed_data() {
     check(true, true);
 }
+
+#[test]
+fn replaced_leader_tells_nothing_stale_by_a_row_an_error_or_a_script() {
+    for seed in 1..=3 {
+        let mut plan = Plan::with_default_timeouts(&mut seeded(seed), &[]);
+        plan.stress_confirmations();
+        let report = dq_sim::run_plan(seed, plan, seeded(!seed), false);
+        let failures = &report.failures;
+        assert!(failures.is_empty(), "seed {seed}: {failures:?}");
+        for sign in ["poll-row", "poll-error", "poll-success"] {
+            assert!(report.sites.contains_key(sign), "seed {seed}: no {sign}");
+        }
+    }
+}

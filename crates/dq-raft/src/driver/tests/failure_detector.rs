@@ -234,3 +234,21 @@ fn new_leader_is_expected_only_briefly() {
     hear(&mut bench, HeartbeatSeq::default());
     assert!(!bench.driver.expects_new_leader(bench.now));
 }
+
+#[test]
+fn leader_misses_its_majority_after_two_of_the_heartbeats_that_it_sends() {
+    for (failure_detector, silence_ms) in [(true, 200), (false, 1000)] {
+        let mut bench = node(1);
+        bench.pass(2500);
+        bench.input(|driver, _| {
+            driver.campaign();
+            driver.drain();
+        });
+        bench.elect();
+        let mut echo = dq().expect("a dq node sends one");
+        echo.features.failure_detector = failure_detector;
+        bench.receive(2, result(2, 0, 3, Some(echo)));
+        assert!(bench.driver.hears_majority(bench.now + silence_ms));
+        assert!(!bench.driver.hears_majority(bench.now + silence_ms + 1));
+    }
+}

@@ -10,7 +10,7 @@ use dq_wire::{RowsEncoder, RowsEnd};
 
 use super::handle::{Handle, Prepared, lookup};
 use super::parameters::may_be_script;
-use super::transcript::Transcript;
+use super::transcript::{Transcript, is_control};
 use super::{
     Call, HUGE_ROWS_BYTES, INLINE_STEPS, LIBRARY_RETURNING_BYTES, NOMEM, Outcome, RETURNING_BYTES,
     ROW_BYTES_MAX, ROWS_JOB_BYTES, ROWS_MESSAGE_BYTES, Refresh, Rights, Rows, STATEMENTS_PER_JOB,
@@ -113,6 +113,7 @@ impl Run<'_> {
         if !want_tail && !sql::is_blank(sql.rest(prepared.tail)) {
             return Outcome::failed(1, "nonempty statement tail");
         }
+        self.report.disclose(Disclosure::Schema);
         let params = stmt.param_count() as u64;
         let id = handle.insert(Prepared::new(stmt));
         Outcome::Prepared {
@@ -380,6 +381,7 @@ impl Run<'_> {
 
     /// Steps the statement once. If SQLite needed the write lock to start it, the statement is reset.
     fn step(&mut self, db: &mut Db, prepared: &mut Prepared) -> Stepped {
+        let lock_free_control = lock_free_control(db, prepared);
         let mut stepped = prepared.stmt.step();
         while !prepared.has_columns && stepped == Ok(Step::Row) {
             stepped = prepared.stmt.step();
@@ -388,11 +390,12 @@ impl Run<'_> {
         if let Some(drops) = &mut self.drops {
             drops.after(db, prepared, stepped.is_ok());
         }
-        if stepped.is_ok() && has_made_progress(db, prepared) {
-            self.report.disclose(Disclosure::Progress);
-        } else {
-            self.report.disclose(Disclosure::Data);
-        }
+        self.report.disclose(match lock_free_control {
+            _ if stepped.is_err() => Disclosure::Data,
+            Some(disclosure) => disclosure,
+            None if has_made_progress(db, prepared) => Disclosure::Progress,
+            None => Disclosure::Data,
+        });
         match stepped {
             Ok(Step::Row) => Stepped::Row,
             Ok(Step::Done) => Stepped::Done,
@@ -553,6 +556,19 @@ impl Run<'_> {
         let done = false;
         Outcome::Rows { messages, done }
     }
+}
+
+/// Returns what a statement that is about to run tells if it succeeds, provided that it only controls a transaction without the write lock.
+fn lock_free_control(db: &Db, prepared: &Prepared) -> Option<Disclosure> {
+    // A transaction that the node has rolled back may have had the lock, and early results.
+    if !is_control(prepared) || db.txn_state() == TxnState::Write || db.is_aborted() {
+        return None;
+    }
+    Some(if db.autocommit() {
+        Disclosure::Beginning
+    } else {
+        Disclosure::Control
+    })
 }
 
 /// Returns whether a statement that has succeeded tells its client only of [progress](Disclosure::Progress).

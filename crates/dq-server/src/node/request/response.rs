@@ -14,7 +14,7 @@ use crate::exec::{Outcome, Work};
 use crate::node::sessions::activity::CANCELLED_BY_OPERATOR;
 use crate::node::sessions::connection::{Conn, UNASKED_BYTES};
 use crate::node::{Output, Replica, ruled_out};
-use crate::transaction::Transaction;
+use crate::transaction::{Circumstances, Transaction};
 
 /// A response, or one part of a multi-part response.
 struct EncodedResponse {
@@ -50,7 +50,10 @@ fn encode_failure(conn: &Conn, code: u64, message: &[u8], bytes: &mut Vec<u8>) {
 }
 
 impl Replica {
-    /// Sends a held response if it is ready. Otherwise registers the session for the event it is waiting for.
+    /// Sends a held response if it is ready. Otherwise registers the session for the events it is waiting for.
+    ///
+    /// It waits for its version and its confirmation at the same time. The version's entry may be older than the request, and would
+    /// then not confirm it.
     pub(crate) fn try_respond(&mut self, conn: &mut Conn) {
         let (Some(session), Some(request)) = (&conn.session, &conn.request) else {
             return ruled_out("a held response has a session");
@@ -58,13 +61,10 @@ impl Replica {
         let State::AwaitingCommit { version, .. } = request.state else {
             return ruled_out("only a held response is sent from here");
         };
-        if let Some(database) = self.databases.by_name.get(&session.database)
-            && version > database.committed.number()
-        {
-            if let Some(head) = self.leadership.head(&session.database) {
-                head.awaiting.insert((version, conn.id));
-            }
-            return;
+        let database = self.databases.by_name.get(&session.database);
+        let awaits_version = database.is_some_and(|it| version > it.committed.number());
+        if awaits_version && let Some(head) = self.leadership.head(&session.database) {
+            head.awaiting.insert((version, conn.id));
         }
         if let Some(ticket) = &request.ticket {
             if self.raft.driver.read_state(ticket) != ReadState::Confirmed {
@@ -74,6 +74,9 @@ impl Replica {
                 return;
             }
             conn.leader_is_confirmed();
+        }
+        if awaits_version {
+            return;
         }
         let state = conn.request.as_mut().map(|request| &mut request.state);
         if let Some(state) = state
@@ -307,11 +310,12 @@ impl Replica {
         };
         request.sent_rows |= !last;
         let (transaction, has_published) = (&session.transaction, request.published > 0);
-        let wait = transaction.response_waits_for(
-            reply.failure,
-            has_published,
-            self.settings.early_results,
-        );
+        let circumstances = Circumstances {
+            refresh: self.settings.refresh_transactions,
+            early_results: self.settings.early_results,
+            hears_majority: self.raft.driver.hears_majority(self.now),
+        };
+        let wait = transaction.response_waits_for(reply.failure, has_published, circumstances);
         request.ticket.take_if(|_| !wait.confirmation);
         if wait.is_early
             && let Some(head) = self.leadership.head(name)
