@@ -255,11 +255,12 @@ def upgrade(box: Sandbox) -> None:
         load.check("all of them are back", may_fail=True)
 
     manifest = (HERE / "kubernetes-0.9.0.yaml").read_text().replace(f"{REGISTRY}/dq:0.9.0", PREVIOUS)
+    # The previous release needs the variable to listen without a secret. If it were in the manifest, the upgrade would remove it.
+    box.run("kubectl apply -f -; kubectl set env statefulset/dq DQ_INSECURE=true", manifest.replace("replicas: 3", "replicas: 0"))
     box.run("kubectl apply -f -; kubectl rollout status statefulset/dq", manifest)
     ids = {pod: member.id for pod, member in box.members().items()}
     load = Load(box, secret=None)
     replace_all_pods("the previous release")
-    box.run("kubectl set env statefulset/dq DQ_INSECURE=true; kubectl rollout status statefulset/dq")
     before = box.incarnations()
     box.paste("Without Helm")
     assert_replaced(before, box.incarnations())

@@ -10,8 +10,8 @@ import kubernetes
 import page
 from machines import CONTROL, REPOSITORY, WORK, Failure, wait_for
 
-# The commit of 0.10.0, whose chart has no secret.
-PREVIOUS_CHART = "3c42df0685b1815a335f751c52f27a0b6a0a9dd2:scripts/package/chart"
+# The commit of 0.11.0, as in scripts/build-previous.
+PREVIOUS_CHART = "1aa30f8edc9bdade90458b1b385c80a38aeee926:scripts/package/chart"
 
 
 class Member(NamedTuple):

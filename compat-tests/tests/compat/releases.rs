@@ -33,7 +33,7 @@ struct Release {
 }
 
 #[rustfmt::skip]
-const RELEASES: [Release; 13] = [
+const RELEASES: [Release; 14] = [
     Release { commit: "7f27db9", minor: 1, last_entries: [(2, 132), (2, 132)] },
     Release { commit: "67be88e", minor: 1, last_entries: [(2, 132), (2, 132)] },
     Release { commit: "07b7c4b", minor: 1, last_entries: [(2, 46), (2, 46)] },
@@ -47,6 +47,7 @@ const RELEASES: [Release; 13] = [
     Release { commit: "79016bae", minor: 8, last_entries: [(3704000000006, 50), (3704000000005, 49)] },
     Release { commit: "a7c74309", minor: 9, last_entries: [(2932000000005, 55), (2932000000004, 54)] },
     Release { commit: "3c42df06", minor: 10, last_entries: [(1795000000003, 319), (4037000000003, 319)] },
+    Release { commit: "1aa30f8e", minor: 11, last_entries: [(7021000000003, 312), (5695000000003, 312)] },
 ];
 
 /// The data of the later releases was loaded from the dump, so their tables are in a different order.
