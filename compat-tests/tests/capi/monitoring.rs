@@ -6,6 +6,7 @@ use dq_blackbox::assert_contains;
 use dq_blackbox::http::{get, send};
 use dq_blackbox::servers::{Kind, Server, free_address};
 use dq_blackbox::testutil::{self, Sql, TIMEOUT, wait_for, wait_for_log};
+use dq_blackbox::wire::Wire;
 
 use crate::{library, on_library};
 
@@ -35,7 +36,7 @@ fn metrics_are_served_on_request() {
 
 #[test]
 fn page_deltas_are_written_on_request() {
-    for (value, is_on) in [("1", true), ("0", false)] {
+    for (value, is_on) in [("Yes", true), ("0", false)] {
         let mut server = start(&[("DQ_PAGE_DELTAS", value)]);
         let db = testutil::pool([&server], "app");
         db.run_until_done("CREATE TABLE IF NOT EXISTS t (id INTEGER PRIMARY KEY)");
@@ -47,6 +48,20 @@ fn page_deltas_are_written_on_request() {
         let db = testutil::pool([&server], "app");
         assert_eq!(db.number("SELECT id FROM t"), 7);
     }
+}
+
+#[test]
+fn timeouts_take_units_as_on_a_server() {
+    let server = start(&[
+        ("DQ_BUSY_TIMEOUT_MS", "1h"),
+        ("DQ_IDLE_TRANSACTION_TIMEOUT_MS", "0.1s"),
+    ]);
+    let mut idle = Wire::open(&server).expect("it opens");
+    idle.exec("CREATE TABLE t (a); BEGIN IMMEDIATE");
+    // With the defaults, this would get code 5 long before the idle transaction is ended.
+    let mut writer = Wire::open(&server).expect("it opens");
+    writer.exec("INSERT INTO t VALUES (1)");
+    assert!(!server.log().contains("invalid value"), "{}", server.log());
 }
 
 #[test]

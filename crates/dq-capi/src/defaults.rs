@@ -2,43 +2,43 @@
 //!
 //! A writer waits for another client's transaction, where C dqlite fails it immediately. A leader serves reads without
 //! contacting its peers, as in C dqlite, but only while it holds a lease, and only where its clock cannot stop unnoticed.
-//! Environment variables override both.
+//! Environment variables override both. Their values are spelled as for the options of `dq-server run`.
 
+use std::fmt::Display;
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use dq_server::ReadMode;
-use dq_server::internals::page_memory;
+use dq_server::internals::{options, page_memory};
 
-/// How long a writer waits for another client's open transaction, in ms. 0 behaves like C dqlite.
+/// How long a writer waits for another client's open transaction. 0 behaves like C dqlite.
 const BUSY_TIMEOUT: &str = "DQ_BUSY_TIMEOUT_MS";
 
-/// How long a client may leave its transaction idle while others wait to write, in ms. 0 means no limit, as in C
-/// dqlite.
+/// How long a client may leave its transaction idle while others wait to write. 0 means no limit, as in C dqlite.
 const IDLE_TRANSACTION_TIMEOUT: &str = "DQ_IDLE_TRANSACTION_TIMEOUT_MS";
 
-/// Whether a stale transaction is refreshed instead of getting code 517: `true` or `1`, `false` or `0`.
+/// Whether a stale transaction is refreshed instead of getting code 517.
 const REFRESH_TRANSACTIONS: &str = "DQ_REFRESH_TRANSACTIONS";
 
-/// Whether changed rows are reported before earlier commits are durable: `true` or `1`, `false` or `0`.
+/// Whether changed rows are reported before earlier commits are durable.
 const EARLY_RESULTS: &str = "DQ_EARLY_RESULTS";
 
 /// The read mode: `lease`, `quorum` or `leader`.
 const READS: &str = "DQ_READS";
 
-/// Whether a corrupt end of the log is dropped: `true` or `1`, `false` or `0`. By default, it is unless the node is the only voter.
+/// Whether a corrupt end of the log is dropped. By default, it is unless the node is the only voter.
 const AUTO_RECOVERY: &str = "DQ_AUTO_RECOVERY";
 
 /// The IP address and port at which to serve metrics.
 const METRICS_ADDRESS: &str = "DQ_METRICS_ADDRESS";
 
-/// Whether the log carries page deltas: `true` or `1`, `false` or `0`.
+/// Whether the log carries page deltas.
 const PAGE_DELTAS: &str = "DQ_PAGE_DELTAS";
 
 /// The size of the data above which snapshots are checkpoints, such as `4G`, or `never`.
 const CHECKPOINT_ABOVE: &str = "DQ_CHECKPOINT_ABOVE";
 
-/// Whether to reset the process's connections to a silent former leader: `true` or `1`, `false` or `0`.
+/// Whether to reset the process's connections to a silent former leader.
 const RESET_SILENT_LEADER: &str = "DQ_RESET_SILENT_LEADER";
 
 /// The default busy timeout. The environment or the application can override it.
@@ -47,59 +47,46 @@ const BUSY_TIMEOUT_MS: u64 = 5000;
 /// The default idle transaction timeout. The environment can override it.
 const IDLE_TRANSACTION_TIMEOUT_MS: u64 = 60_000;
 
-/// Parses an environment variable. Returns the default if it is unset or, with a warning, if it is invalid.
-fn value<T>(name: &str, parse: impl Fn(&str) -> Option<T>, default: T) -> T {
-    let Some(text) = std::env::var_os(name) else {
-        return default;
-    };
-    text.to_str().and_then(parse).unwrap_or_else(|| {
-        log::warn!(
-            "{name}={}: invalid value, using the default",
-            text.display()
-        );
-        default
-    })
+/// Parses an environment variable. Returns `None` if it is unset or, with a warning, if it is invalid.
+fn value<T, E: Display>(name: &str, parse: impl Fn(&str) -> Result<T, E>) -> Option<T> {
+    let text = std::env::var_os(name)?;
+    let text = text.to_string_lossy();
+    parse(&text)
+        .inspect_err(|why| log::warn!("{name}={text}: invalid value, using the default: {why}"))
+        .ok()
 }
 
-fn millis(name: &str, default: u64) -> Duration {
-    Duration::from_millis(value(name, |text| text.parse().ok(), default))
+fn timeout(name: &str, default_ms: u64) -> Duration {
+    Duration::from_millis(value(name, options::timeout_ms).unwrap_or(default_ms))
 }
 
-fn flag_of(text: &str) -> Option<bool> {
-    match text {
-        "true" | "1" => Some(true),
-        "false" | "0" => Some(false),
-        _ => None,
-    }
-}
-
-fn flag(name: &str, default: bool) -> bool {
-    value(name, flag_of, default)
+fn is_on(name: &str) -> bool {
+    value(name, dq_os::parse_switch).unwrap_or(false)
 }
 
 pub(crate) fn auto_recovery() -> Option<bool> {
-    value(AUTO_RECOVERY, |text| flag_of(text).map(Some), None)
+    value(AUTO_RECOVERY, dq_os::parse_switch)
 }
 
 pub(crate) fn busy_timeout() -> Duration {
-    millis(BUSY_TIMEOUT, BUSY_TIMEOUT_MS)
+    timeout(BUSY_TIMEOUT, BUSY_TIMEOUT_MS)
 }
 
 pub(crate) fn idle_transaction_timeout() -> Duration {
-    millis(IDLE_TRANSACTION_TIMEOUT, IDLE_TRANSACTION_TIMEOUT_MS)
+    timeout(IDLE_TRANSACTION_TIMEOUT, IDLE_TRANSACTION_TIMEOUT_MS)
 }
 
 pub(crate) fn refresh_transactions() -> bool {
-    flag(REFRESH_TRANSACTIONS, false)
+    is_on(REFRESH_TRANSACTIONS)
 }
 
 pub(crate) fn early_results() -> bool {
-    flag(EARLY_RESULTS, false)
+    is_on(EARLY_RESULTS)
 }
 
 /// Returns the mode that the environment asks for.
 pub(crate) fn read_mode() -> Option<ReadMode> {
-    let mode = value(READS, |text| read_mode_of(text).map(Some), None);
+    let mode = value(READS, options::read_mode);
     mode.inspect(|mode| log::info!("read mode: {mode:?}, as {READS} says"))
 }
 
@@ -123,30 +110,20 @@ fn is_bare_metal(cpuinfo: &str) -> bool {
 }
 
 pub(crate) fn metrics_address() -> Option<SocketAddr> {
-    value(METRICS_ADDRESS, |text| text.parse().ok().map(Some), None)
+    value(METRICS_ADDRESS, str::parse)
 }
 
 pub(crate) fn page_deltas() -> bool {
-    flag(PAGE_DELTAS, false)
+    is_on(PAGE_DELTAS)
 }
 
 pub(crate) fn reset_silent_leader() -> bool {
-    flag(RESET_SILENT_LEADER, false)
+    is_on(RESET_SILENT_LEADER)
 }
 
 /// C dqlite cannot load a checkpoint, so by default only data that exceeds the memory limit gets one.
 pub(crate) fn checkpoint_above() -> u64 {
-    let parse = |text: &str| page_memory::parse_threshold(text).ok();
-    value(CHECKPOINT_ABOVE, parse, page_memory::default_limit())
-}
-
-fn read_mode_of(text: &str) -> Option<ReadMode> {
-    match text {
-        "lease" => Some(ReadMode::Lease),
-        "quorum" => Some(ReadMode::Quorum),
-        "leader" => Some(ReadMode::Leader),
-        _ => None,
-    }
+    value(CHECKPOINT_ABOVE, page_memory::parse_threshold).unwrap_or_else(page_memory::default_limit)
 }
 
 #[cfg(test)]
@@ -161,8 +138,6 @@ mod tests {
         assert_eq!((read_mode(), auto_recovery()), (None, None));
         assert!(!page_deltas());
         assert!(!reset_silent_leader());
-        assert_eq!(read_mode_of("quorum"), Some(ReadMode::Quorum));
-        assert_eq!(read_mode_of("Lease"), None);
     }
 
     #[test]

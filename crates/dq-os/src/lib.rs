@@ -41,6 +41,18 @@ pub fn push_live<T>(list: &mut Vec<T>, new: T, is_live: impl FnMut(&T) -> bool) 
     list.push(new);
 }
 
+/// Parses the value of an option or a variable that is on or off.
+///
+/// # Errors
+/// A message for the user.
+pub fn parse_switch(text: &str) -> Result<bool, &'static str> {
+    match &*text.to_ascii_lowercase() {
+        "true" | "t" | "yes" | "y" | "on" | "1" => Ok(true),
+        "false" | "f" | "no" | "n" | "off" | "0" => Ok(false),
+        _ => Err("expected true or false"),
+    }
+}
+
 /// Returns a random number. It comes from the system each time, because a forked child would repeat those of a generator.
 ///
 /// # Panics

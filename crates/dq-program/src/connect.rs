@@ -6,7 +6,6 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use clap::Args;
-use clap::builder::BoolishValueParser;
 use dq_client::internals::{Obstacle, Roster};
 use dq_client::{Cluster, Config, ErrorKind, Member};
 use dq_server::{TlsConfig, TlsError};
@@ -174,7 +173,7 @@ pub(crate) struct Tls {
     secret_file: Option<PathBuf>,
     /// Allow connections without TLS. A node or proxy may then listen beyond loopback, where anyone who reaches it can read and
     /// erase every database. With a secret or certificate, TLS is tried first, so that a cluster can turn it on node by node.
-    #[arg(long, env = "DQ_INSECURE", value_parser = BoolishValueParser::new())]
+    #[arg(long, env = "DQ_INSECURE", value_parser = dq_os::parse_switch)]
     pub(crate) insecure: bool,
     /// Own certificate in PEM, followed by any intermediates. TLS is mutual: both ends of a TCP connection present a
     /// certificate signed by a trusted CA. Files are reloaded when they change.

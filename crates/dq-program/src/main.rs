@@ -24,7 +24,6 @@ mod temporary;
 use std::io::Write;
 use std::process::ExitCode;
 
-use clap::builder::BoolishValueParser;
 use clap::{Arg, ArgAction, CommandFactory, FromArgMatches, Parser, Subcommand};
 use dq_backup::internals::{files, sqlite_file};
 
@@ -225,7 +224,7 @@ fn command_line() -> clap::Command {
         };
         let variable = format!("DQ_{}", name.to_uppercase().replace('-', "_"));
         match option.get_action() {
-            ArgAction::SetTrue => option.value_parser(BoolishValueParser::new()),
+            ArgAction::SetTrue => option.value_parser(dq_os::parse_switch),
             _ => option,
         }
         .env(variable)

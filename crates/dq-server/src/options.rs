@@ -1,11 +1,47 @@
-//! Parsers for options whose values are durations or sizes.
+//! Parsers for the values of options, which `dq-server` and the C library share.
 //!
 //! A bare number is in the option's own unit, so `--busy-timeout-ms` takes both `5000` and `5s`.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
+use dq_raft::ReadMode;
+
 use crate::handle::page_memory;
+
+/// The read modes, with their names and their descriptions for the help.
+pub const READ_MODES: [(&str, ReadMode, &str); 3] = [
+    (
+        "quorum",
+        ReadMode::Quorum,
+        "A majority confirms the leader, and concurrent reads share one round trip",
+    ),
+    (
+        "lease",
+        ReadMode::Lease,
+        "Members that serve reads hold leases, and need no round trip. Needs clocks that keep running while a machine is \
+         paused. The crash of such a member pauses writes for half a second",
+    ),
+    (
+        "leader",
+        ReadMode::Leader,
+        "No confirmation, as in C dqlite, so reads may be stale",
+    ),
+];
+
+/// Parses the name of a read mode.
+///
+/// # Errors
+/// A message for the user.
+pub fn read_mode(text: &str) -> Result<ReadMode, String> {
+    match READ_MODES.iter().find(|(name, ..)| *name == text) {
+        Some((_, mode, _)) => Ok(*mode),
+        None => {
+            let names = READ_MODES.map(|(name, ..)| name);
+            Err(format!("expected one of {}", names.join(", ")))
+        }
+    }
+}
 
 /// The unit in which an option counts.
 #[derive(Debug, Clone, Copy)]
@@ -47,6 +83,14 @@ impl Unit {
             }
         }
     }
+}
+
+/// Parses a timeout, which may be 0, into milliseconds.
+///
+/// # Errors
+/// A message for the user.
+pub fn timeout_ms(text: &str) -> Result<u64, String> {
+    Unit::Ms.within(0..=u64::MAX)(text)
 }
 
 /// Parses a duration, of which a bare number is in seconds.

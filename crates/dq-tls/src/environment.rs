@@ -55,12 +55,11 @@ impl TlsConfig {
 /// # Errors
 /// It is neither true nor false.
 pub fn is_insecure_in_env() -> Result<bool, TlsError> {
-    let value = variable("DQ_INSECURE").unwrap_or_default();
-    match &*value.to_string_lossy().to_ascii_lowercase() {
-        "true" | "t" | "yes" | "y" | "on" | "1" => Ok(true),
-        "false" | "f" | "no" | "n" | "off" | "0" | "" => Ok(false),
-        _ => Err(TlsError("DQ_INSECURE must be true or false".to_owned())),
-    }
+    let Some(value) = variable("DQ_INSECURE") else {
+        return Ok(false);
+    };
+    dq_os::parse_switch(&value.to_string_lossy())
+        .map_err(|_| TlsError("DQ_INSECURE must be true or false".to_owned()))
 }
 
 fn variable(name: &str) -> Option<OsString> {

@@ -204,7 +204,7 @@ impl NodeBuilder {
     }
 
     /// Sets whether NULL in a column declared BOOLEAN, DATE, DATETIME or TIMESTAMP is sent to go-dqlite as NULL, which is the
-    /// default. Otherwise it gets false or an empty date, as from C dqlite 1.18.6. Python and Rust clients always get NULL.
+    /// default. Otherwise it gets false or an empty date, as from C dqlite before 1.18.8. Python and Rust clients always get NULL.
     /// Use the same value on every node.
     pub fn null_in_typed_columns(mut self, on: bool) -> NodeBuilder {
         self.settings.null_in_typed_columns = on;

@@ -9,12 +9,12 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use clap::builder::{OsStringValueParser, TypedValueParser};
+use clap::builder::{OsStringValueParser, PossibleValue, PossibleValuesParser, TypedValueParser};
 use clap::{Args, ValueEnum};
 use crossbeam_channel::{Receiver, bounded, select_biased, unbounded};
 use dq_raft::{OpenError, RecoverError, SnapshotError};
 use dq_server::internals::dial::check_reachable;
-use dq_server::internals::options::Unit;
+use dq_server::internals::options::{self, Unit};
 use dq_server::internals::{BOOTSTRAP_ID, Fault};
 use dq_server::{BindAddr, Node, NodeBuilder, ReadMode, RoleTargets, StartError, TlsConfig};
 use dq_wire::disk::names::LOCK_FILE;
@@ -84,8 +84,8 @@ pub(crate) struct Run {
     )]
     weight: u64,
     /// How a read is confirmed to be current. Use the same value on all nodes.
-    #[arg(long, help_heading = "Cluster", value_enum, default_value_t = Reads::Quorum, value_name = "MODE")]
-    reads: Reads,
+    #[arg(long, help_heading = "Cluster", default_value = "quorum", value_name = "MODE", value_parser = read_modes())]
+    reads: ReadMode,
     /// One-way network latency, the same on all nodes. Sets the heartbeat interval to 1.5 times this and the election
     /// timeout to 15 times, and turns off fast failure detection. Unset by default, which gives a 500 ms heartbeat and a
     /// 3 s election timeout.
@@ -115,7 +115,7 @@ pub(crate) struct Run {
 
     /// How long a writer waits for another connection's open transaction.
     #[arg(long, help_heading = "SQL", default_value = "5s", value_name = "DURATION",
-          value_parser = Unit::Ms.within(0..=u64::MAX))]
+          value_parser = options::timeout_ms)]
     busy_timeout_ms: u64,
     /// Let a transaction that has read go on to write after another one has committed, if its queries still yield the same. An
     /// update can then be lost if the program computes it from what it has read outside the transaction.
@@ -128,12 +128,12 @@ pub(crate) struct Run {
     /// How long a client may leave a transaction idle while other writers wait, before its connection is closed. 0 means
     /// no limit.
     #[arg(long, help_heading = "SQL", default_value = "60s", value_name = "DURATION",
-          value_parser = Unit::Ms.within(0..=u64::MAX))]
+          value_parser = options::timeout_ms)]
     idle_transaction_timeout_ms: u64,
     /// How long a statement may run before it fails with code 9, such as 30s. A bare number is in ms, and 0 means no
     /// limit.
     #[arg(long, help_heading = "SQL", default_value = "0", value_name = "DURATION",
-          value_parser = Unit::Ms.within(0..=u64::MAX))]
+          value_parser = options::timeout_ms)]
     statement_timeout: u64,
     /// Log statements that take at least this long, and list them on the dashboard.
     #[arg(long, help_heading = "SQL", value_name = "DURATION",
@@ -145,9 +145,9 @@ pub(crate) struct Run {
           value_parser = OsStringValueParser::new().map(PathBuf::from))]
     extension: Vec<PathBuf>,
     /// Send NULL in columns declared BOOLEAN, DATE, DATETIME or TIMESTAMP to go-dqlite as NULL. With false, it gets false or an
-    /// empty date, as from C dqlite 1.18.6. Python and Rust clients always get NULL. Use the same setting on all nodes.
+    /// empty date, as from C dqlite before 1.18.8. Python and Rust clients always get NULL. Use the same setting on all nodes.
     #[arg(long, help_heading = "SQL", value_name = "BOOL", action = clap::ArgAction::Set, num_args = 0..=1,
-          default_value = "true", default_missing_value = "true", value_parser = clap::builder::BoolishValueParser::new())]
+          default_value = "true", default_missing_value = "true", value_parser = dq_os::parse_switch)]
     null_in_typed_columns: bool,
 
     /// Memory for database pages, such as 512M or 4G. Pages beyond it spill to a file in the data directory. Default:
@@ -201,26 +201,10 @@ enum Roles {
     Off,
 }
 
-/// How a read is confirmed to be current.
-#[derive(Debug, Clone, Copy, ValueEnum)]
-enum Reads {
-    /// A majority confirms the leader, and concurrent reads share one round trip.
-    Quorum,
-    /// Members that serve reads hold leases, and need no round trip. Needs clocks that keep running while a machine is
-    /// paused. The crash of such a member pauses writes for half a second.
-    Lease,
-    /// No confirmation, as in C dqlite, so reads may be stale.
-    Leader,
-}
-
-impl From<Reads> for ReadMode {
-    fn from(reads: Reads) -> ReadMode {
-        match reads {
-            Reads::Quorum => ReadMode::Quorum,
-            Reads::Lease => ReadMode::Lease,
-            Reads::Leader => ReadMode::Leader,
-        }
-    }
+/// Returns the parser of `--reads`, which also describes the modes in the help.
+fn read_modes() -> impl TypedValueParser<Value = ReadMode> {
+    let modes = options::READ_MODES.map(|(name, _, help)| PossibleValue::new(name).help(help));
+    PossibleValuesParser::new(modes).try_map(|name| options::read_mode(&name))
 }
 
 /// Validates the addresses and turns the options into a node builder.
@@ -250,7 +234,7 @@ fn settings(run: &Run, tls: Option<&TlsConfig>) -> Result<NodeBuilder> {
         .client_memory(run.client_memory_mib << 20)
         .old_pages_memory(run.old_pages_mib << 20)
         .auto_recovery(run.auto_recovery)
-        .read_mode(run.reads.into())
+        .read_mode(run.reads)
         .refresh_transactions(run.refresh_transactions)
         .early_results(run.early_results)
         .null_in_typed_columns(run.null_in_typed_columns)
