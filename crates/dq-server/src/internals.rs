@@ -7,6 +7,7 @@ pub use crate::handle::{BOOTSTRAP_ID, FILES_RESERVED, Fault, page_memory};
 pub use crate::io::disk::{
     checkpoint, directory, lease_file, snapshot, snapshot_transfer, storage,
 };
+pub use crate::io::event_loop::observer::{Observer, RaftState};
 pub use crate::io::net::dial::{Dial, PlainDialer};
 pub use crate::io::net::listener::{BoundSocket, UnixPeers};
 pub use crate::io::net::{dial, listener};

@@ -12,6 +12,7 @@ use dq_raft::log::identity::ClusterId;
 use dq_wire::HostReport;
 use mio::Waker;
 
+use super::event_loop::observer::Observer;
 use super::net::dial::Link;
 use super::net::tls::Admitted;
 use crate::exec::Finished;
@@ -72,6 +73,8 @@ pub enum Mail {
     LastState(Sender<LastState>),
     /// Reply with the identity of this node's cluster, if it has one.
     ClusterId(Sender<Option<ClusterId>>),
+    /// Replace or remove the observer of the Raft state.
+    Observe(Option<Box<Observer>>),
     /// Set the failure domain that DESCRIBE reports.
     FailureDomain(u64),
     /// Set how long writers wait for another connection's transaction, in milliseconds.

@@ -15,6 +15,7 @@ use dq_wire::disk::names::{FileName, PAGE_FILE};
 use dq_wire::rights::{Right, Rights};
 
 use super::{BackupMetrics, DiskMetrics, Metrics, Rebuilds};
+use crate::io::event_loop::observer::Observer;
 use crate::io::mailbox::{Mail, Mailbox};
 use crate::io::sys::host::Host;
 use crate::node::databases::apply::Databases;
@@ -94,6 +95,11 @@ impl Meter {
     /// Returns a channel that gets the node's state when it stops.
     pub fn last_state(&self) -> Receiver<LastState> {
         self.mailbox.ask(Mail::LastState)
+    }
+
+    /// Replaces or removes the observer of the Raft state. The previous one may still get a few states.
+    pub fn observe(&self, observer: Option<Observer>) {
+        self.mailbox.send(Mail::Observe(observer.map(Box::new)));
     }
 
     /// Tells the node whose backup location it has.

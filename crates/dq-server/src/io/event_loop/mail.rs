@@ -112,6 +112,7 @@ impl EventLoop {
                 let _ = reply.send(self.parts.node.term_start(now_ms()));
             }
             Mail::LastState(reply) => self.wants_last_state = Some(reply),
+            Mail::Observe(observer) => self.observer = observer.map(|observer| *observer),
             Mail::FailureDomain(code) => self.parts.node.set_failure_domain(code),
             Mail::BusyTimeout(ms) => self.parts.node.set_busy_timeout(ms),
             Mail::Begin(reply) => {

@@ -46,12 +46,14 @@ use crate::reader::registry::{OldRead, ReaderRegistry};
 use busy_poll::BusyPoll;
 pub(crate) use error::LoopError;
 pub(crate) use exit::Exit;
+use observer::Observer;
 use watchdog::LoopOwner;
 
 mod busy_poll;
 mod error;
 mod exit;
 mod mail;
+pub(crate) mod observer;
 mod outputs;
 mod sockets;
 pub(crate) mod watchdog;
@@ -133,6 +135,8 @@ pub(crate) struct EventLoop {
     transferring: Vec<crossbeam_channel::Sender<bool>>,
     /// The reply to a caller that waits for the state in which the node stops.
     wants_last_state: Option<crossbeam_channel::Sender<LastState>>,
+    /// Gets the changes of the Raft state, if the host application has asked for them.
+    observer: Option<Observer>,
     /// When the next round of housekeeping is due.
     next_housekeeping: u64,
     /// It is also due after the log write that brings the total bytes logged to this number.
@@ -216,6 +220,7 @@ impl EventLoop {
             refusing: false,
             transferring: Vec::new(),
             wants_last_state: None,
+            observer: None,
             next_housekeeping: 0,
             housekeeping_at_bytes: 0,
             was_erasing: false,
@@ -439,6 +444,9 @@ impl EventLoop {
         }
         let node = &self.parts.node;
         self.parts.reads.follow(node.driver(), node.cluster_id());
+        if let Some(observer) = &mut self.observer {
+            observer.follow(node.driver());
+        }
         self.parts
             .log_writer
             .note_committed(node.driver().committed_on_disk());
@@ -509,6 +517,9 @@ impl EventLoop {
                 log::error!(target: FATAL_TARGET, "node {} has failed and is stopping: {error}", self.parts.id);
             }
             self.parts.reads.fail(&error.to_string());
+            if let Some(observer) = &self.observer {
+                observer.fail(self.parts.node.driver());
+            }
         }
         if let Some(reply) = &self.wants_last_state {
             // The caller may have gone.
