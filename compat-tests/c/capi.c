@@ -15,8 +15,8 @@
 static void versions_are_those_of_the_interface(void)
 {
 	CHECK(dqlite_version_number() == DQLITE_VERSION_NUMBER);
-	CHECK(DQLITE_VERSION_NUMBER == 11807);
-	CHECK(strncmp(dqlite_version_string, "1.18.7@dq-", 10) == 0);
+	CHECK(DQLITE_VERSION_NUMBER == 11808);
+	CHECK(strncmp(dqlite_version_string, "1.18.8@dq-", 10) == 0);
 	CHECK(SQLITE_IOERR_NOT_LEADER == 10250 && SQLITE_IOERR_LEADERSHIP_LOST == 10506);
 	CHECK(sizeof(dqlite_node_info_ext) == DQLITE_NODE_INFO_EXT_SZ_ORIG);
 	CHECK(dqlite_generate_node_id("1") > 1);

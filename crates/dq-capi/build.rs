@@ -3,7 +3,7 @@
 
 fn main() {
     println!("cargo:rerun-if-changed=build.rs");
-    println!("cargo:rustc-cdylib-link-arg=-Wl,-soname,libdqlite.so.0");
+    println!("cargo:rustc-cdylib-link-arg=-Wl,-soname,libdqlite.so.1");
     println!("cargo:rustc-cdylib-link-arg=-Wl,-z,nodelete");
     // When built together with the `dq-server` binary, a dependency exports C symbols that are not part of this API.
     println!("cargo:rustc-cdylib-link-arg=-Wl,--exclude-libs,ALL");

@@ -15,13 +15,18 @@ use crate::{library, library_on_system_sqlite, repository};
 /// The libraries that dq replaces. Each name is also that of the header, and the prefix of the functions.
 const NAMES: [&str; 2] = ["dqlite", "cowsql"];
 
-/// Checks that the libraries with this extension export the interface and nothing else. `option` selects their table of
-/// symbols for `nm`.
+const SONAMES: [&str; 3] = ["libdqlite.so.1", "libdqlite.so.0", "libcowsql.so.0"];
+
+const ARCHIVES: [&str; 2] = ["libdqlite.a", "libcowsql.a"];
+
+/// Checks that these libraries export the interface and nothing else. `option` selects their table of symbols for `nm`.
 #[track_caller]
-fn check_symbols(option: &str, dir: &Path, extension: &str) {
-    for name in NAMES {
-        let file = dir.join(format!("lib/lib{name}.{extension}"));
+fn check_symbols(option: &str, dir: &Path, files: &[&str]) {
+    for file in files {
+        let name = NAMES.into_iter().find(|name| file.contains(name));
+        let name = name.expect("it replaces one of them");
         let mut nm = Command::new("nm");
+        let file = dir.join("lib").join(file);
         let table = nm.args([option, "--defined-only"]).arg(file).succeeds();
         let symbol = |line| str::split_whitespace(line).nth(2);
         let exported: BTreeSet<&str> = table.lines().filter_map(symbol).collect();
@@ -30,21 +35,21 @@ fn check_symbols(option: &str, dir: &Path, extension: &str) {
     }
 }
 
-fn dynamic_section(dir: &Path, name: &str) -> String {
-    let file = dir.join(format!("lib/lib{name}.so"));
+fn dynamic_section(dir: &Path, soname: &str) -> String {
+    let file = dir.join("lib").join(soname);
     Command::new("readelf").arg("-d").arg(file).succeeds()
 }
 
 #[test]
 fn shared_library_exports_only_the_api() {
     needs!("nm");
-    check_symbols("-D", library(), "so.0");
+    check_symbols("-D", library(), &SONAMES);
 }
 
 #[test]
 fn static_library_hides_its_sqlite() {
     needs!("nm");
-    check_symbols("-g", library(), "a");
+    check_symbols("-g", library(), &ARCHIVES);
 }
 
 #[test]
@@ -52,22 +57,19 @@ fn static_library_hides_its_sqlite() {
 fn system_sqlite_build_exports_the_same_api() {
     needs!("nm", "readelf");
     let dir = library_on_system_sqlite();
-    check_symbols("-D", dir, "so.0");
-    check_symbols("-g", dir, "a");
-    for name in NAMES {
-        assert_contains!(dynamic_section(dir, name), "[libsqlite3.so.0]");
+    check_symbols("-D", dir, &SONAMES);
+    check_symbols("-g", dir, &ARCHIVES);
+    for soname in SONAMES {
+        assert_contains!(dynamic_section(dir, soname), "[libsqlite3.so.0]");
     }
 }
 
 #[test]
 fn library_has_the_expected_name() {
     needs!("readelf");
-    for name in NAMES {
-        let text = dynamic_section(library(), name);
-        assert!(
-            text.contains(&format!("soname: [lib{name}.so.0]")),
-            "{text}"
-        );
+    for soname in SONAMES {
+        let text = dynamic_section(library(), soname);
+        assert_contains!(text, &format!("soname: [{soname}]"));
         assert_contains!(text, "NODELETE");
         assert!(!text.contains("libsqlite3"), "{text}");
     }
@@ -197,6 +199,45 @@ fn servers_persist_their_identity_and_form_clusters() {
 }
 
 #[test]
+fn trace_callback_follows_raft_and_tolerates_misuse() {
+    check("trace.c", &[]);
+}
+
+/// Writes a copy of a C program for cowsql, and returns its path.
+fn for_cowsql(scratch: &Path, source: &str) -> String {
+    for file in [source, "life.h", "wire.h"] {
+        let text = fs::read_to_string(repository().join("compat-tests/c").join(file));
+        let text = text.expect("it is there").replace("dqlite", "cowsql");
+        fs::write(scratch.join(file), text.replace("DQLITE", "COWSQL")).expect("written");
+    }
+    scratch.join(source).display().to_string()
+}
+
+#[test]
+fn linked_library_decides_the_version_and_the_nulls() {
+    // The types are 5 for NULL, 11 for BOOLEAN and 10 for a date.
+    const NEW: &str = "11808 1.18.8@dq- 5 5";
+    const OLD: &str = "11807 1.18.7@dq- 11 10";
+    let scratch = tempfile::tempdir().expect("a directory");
+    let cowsql = for_cowsql(scratch.path(), "release.c");
+    let lib = library().join("lib");
+    for (source, option, expected) in [
+        ("release.c", "-ldqlite", NEW),
+        ("release.c", "-l:libdqlite.a", NEW),
+        ("release.c", "-l:libdqlite.so.0", OLD),
+        (&*cowsql, "-lcowsql", OLD),
+        (&*cowsql, "-l:libcowsql.a", OLD),
+    ] {
+        let linking = ["-L", lib.to_str().expect("text"), option, "-ldl", "-lm"];
+        let program = or_return!(compile(scratch.path(), &[source], library(), &linking));
+        let data = tempfile::tempdir().expect("a directory");
+        let mut command = Command::new(program);
+        command.arg(data.path()).env("LD_LIBRARY_PATH", &lib);
+        assert_eq!(command.succeeds(), expected, "{option}");
+    }
+}
+
+#[test]
 fn static_library_links_into_a_c_program() {
     let scratch = tempfile::tempdir().expect("a directory");
     let archive = library().join("lib/libdqlite.a").display().to_string();
@@ -241,12 +282,7 @@ fn environment_enables_logging() {
 #[test]
 fn cowsql_program_serves_clients_and_logs() {
     let scratch = tempfile::tempdir().expect("a directory");
-    for file in ["clients.c", "life.h", "wire.h"] {
-        let text = fs::read_to_string(repository().join("compat-tests/c").join(file));
-        let text = text.expect("it is there").replace("dqlite", "cowsql");
-        fs::write(scratch.path().join(file), text.replace("DQLITE", "COWSQL")).expect("written");
-    }
-    let source = scratch.path().join("clients.c").display().to_string();
+    let source = for_cowsql(scratch.path(), "clients.c");
     let lib = library().join("lib");
     let linking = ["-L", lib.to_str().expect("text"), "-lcowsql"];
     let program = or_return!(compile(scratch.path(), &[&source], library(), &linking));

@@ -1,4 +1,4 @@
-//! dq's `libdqlite.so.0` under C programs, and under programs that were built for C dqlite.
+//! dq's C libraries under C programs, and under programs that were built for C dqlite.
 //!
 //! `scripts/build-capi` installs the library into a directory, as a package would, in the profile
 //! of these tests; once with an SQLite of its own, and once on the system's.
@@ -13,6 +13,7 @@ mod backup;
 mod cowsql;
 mod demo;
 mod extensions;
+mod failover;
 mod interface;
 mod member;
 mod memory;
@@ -47,7 +48,7 @@ fn library_on_system_sqlite() -> &'static Path {
 /// Returns the settings with which a server of [`Kind::C`] loads one of these libraries instead of C dqlite.
 fn on_library(dir: &Path) -> Options {
     Options {
-        environment: vec![("DQLITE_LIB".into(), dir.join("lib/libdqlite.so.0").into())],
+        environment: vec![("DQLITE_LIB".into(), dir.join("lib/libdqlite.so.1").into())],
         ..Options::default()
     }
 }

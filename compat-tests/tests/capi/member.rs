@@ -8,8 +8,11 @@ use std::sync::OnceLock;
 use std::sync::mpsc::{self, Receiver};
 use std::thread;
 
+use dq_blackbox::faults;
 use dq_blackbox::faults::namespace::Namespace;
+use dq_blackbox::faults::network::Network;
 use dq_blackbox::program::Run;
+use dq_blackbox::servers::{find_in_path_or_skip, skip};
 use dq_blackbox::testutil::{TIMEOUT, wait_until};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -18,7 +21,7 @@ use tempfile::TempDir;
 use crate::{library, repository};
 
 /// Returns the program, which the first test builds.
-fn program() -> &'static Path {
+pub(crate) fn program() -> &'static Path {
     static BUILT: OnceLock<PathBuf> = OnceLock::new();
     BUILT.get_or_init(|| {
         let module = repository().join("compat-tests/go/v3");
@@ -40,6 +43,18 @@ fn program() -> &'static Path {
             .succeeds();
         program
     })
+}
+
+/// Returns machines on one network, or `None` after reporting that the test is skipped.
+pub(crate) fn hosts(count: u8) -> Option<(Vec<Namespace>, Network)> {
+    find_in_path_or_skip("go")?;
+    if let Err(why) = faults::possible() {
+        skip(&why.to_string());
+        return None;
+    }
+    let host = |number| Namespace::new(number).expect("a namespace");
+    let (hosts, devices) = (0..count).map(host).unzip();
+    Some((hosts, Network::new(devices, 0)))
 }
 
 /// A running process. It is killed when dropped, and a failed test prints its log.

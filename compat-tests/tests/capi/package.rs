@@ -34,7 +34,7 @@ fn tarball_and_packages_work() {
         .map(|entry| entry.expect("an entry").path())
         .filter(|path| path.extension().is_some_and(|extension| extension == "deb"))
         .collect();
-    assert_eq!(packages.len(), 5, "{packages:?}");
+    assert_eq!(packages.len(), 6, "{packages:?}");
     let scratch = tempfile::tempdir().expect("a directory");
     let text = Command::new("unshare")
         .args(namespaces)

@@ -35,12 +35,18 @@ apt-get satisfy -q -y --no-remove "libcowsql0 (>= 1.15)"
 dpkg -S /usr/lib/*/libcowsql.so.0 | grep -q ^libcowsql0-dq
 dpkg -S /usr/lib/*/libdqlite.so.0 | grep -q ^libdqlite0:
 
+# So does the new soname, whose results differ.
+apt-get install -q -y /tmp/libdqlite1-dq_*.deb
+apt-get satisfy -q -y --no-remove "libdqlite1 (>= 1.18.8)"
+dpkg -S /usr/lib/*/libdqlite.so.1 | grep -q ^libdqlite1-dq
+dpkg -S /usr/lib/*/libdqlite.so.0 | grep -q ^libdqlite0:
+
 apt-get install -q -y --no-install-recommends /tmp/*.deb
 apt-get check -q
 test -z "$(dpkg --audit)"
 test "$(dpkg-query -W -f "\${db:Status-Status}" libdqlite0 2>/dev/null || echo none)" != installed
 dpkg -S /usr/lib/*/libdqlite.so.0 | grep -q ^libdqlite0-dq
-dpkg --verify libdqlite0-dq libcowsql0-dq
+dpkg --verify libdqlite1-dq libdqlite0-dq libcowsql0-dq
 
 # What is installed is what programs find.
 ldd "$(command -v dqlite-demo)" | grep -q "libdqlite.so.0 => /"
@@ -98,10 +104,15 @@ wait "$server"
 zcat /usr/share/man/man1/dq-server-run.1.gz | grep -q DQ_BUSY_TIMEOUT_MS
 bash -c ". /usr/share/bash-completion/completions/dq-server"
 
+# Programs that were built with an earlier libdqlite-dev-dq keep their library, even if no package depends on it.
+dpkg --remove --force-depends go-dqlite >/dev/null
+apt-mark auto libdqlite0-dq
+test -z "$(apt-get autoremove --simulate | grep "^Remv libdqlite0-dq")"
+
 # They go as they came.
 apt-get purge -q -y dq-server >/dev/null
 test -e /var/lib/dq/metadata1
-apt-get remove -q -y libdqlite-dev-dq libdqlite0-dq libcowsql-dev-dq libcowsql0-dq >/dev/null
-test -z "$(ls /usr/lib/*/libdqlite.so.0 /usr/lib/*/libcowsql.so.0 2>/dev/null)"
+apt-get remove -q -y libdqlite-dev-dq libdqlite1-dq libdqlite0-dq libcowsql-dev-dq libcowsql0-dq >/dev/null
+test -z "$(ls /usr/lib/*/libdqlite.so.[01] /usr/lib/*/libcowsql.so.0 2>/dev/null)"
 echo installed
 '

@@ -5,10 +5,8 @@ use std::process::Command;
 use std::thread;
 use std::time::Duration;
 
+use dq_blackbox::faults::CUT;
 use dq_blackbox::faults::namespace::{self, Namespace};
-use dq_blackbox::faults::network::Network;
-use dq_blackbox::faults::{self, CUT};
-use dq_blackbox::servers::{find_in_path_or_skip, skip};
 use dq_blackbox::testutil::{TIMEOUT, wait_for};
 use dq_blackbox::tls::{Files, Flaw};
 use dq_blackbox::{assert_contains, or_return};
@@ -16,7 +14,7 @@ use nix::fcntl::{FcntlArg, fcntl};
 use nix::libc;
 use nix::sys::signal::Signal;
 
-use crate::member::Member;
+use crate::member::{Member, hosts};
 
 const VARIABLE: &str = "DQ_RESET_SILENT_LEADER";
 
@@ -202,18 +200,6 @@ fn old_kernel_is_reported_once() {
     write(&member, "works");
     let warning = format!("{VARIABLE} has no effect: close_range");
     assert_eq!(member.log().matches(&warning).count(), 1);
-}
-
-/// Returns machines on one network, or `None` after reporting that the test is skipped.
-fn hosts(count: u8) -> Option<(Vec<Namespace>, Network)> {
-    find_in_path_or_skip("go")?;
-    if let Err(why) = faults::possible() {
-        skip(&why.to_string());
-        return None;
-    }
-    let host = |number| Namespace::new(number).expect("a namespace");
-    let (hosts, devices) = (0..count).map(host).unzip();
-    Some((hosts, Network::new(devices, 0)))
 }
 
 /// How members connect to each other.

@@ -34,4 +34,6 @@ for name in dqlite cowsql; do
     cc -Iinclude $name.c -Llib -l$name -o version
     LD_LIBRARY_PATH=lib ./version
 done
+cc -Iinclude dqlite.c -Llib -l:libdqlite.so.0 -o version
+LD_LIBRARY_PATH=lib ldd version | grep -q 'libdqlite.so.0 => lib/'
 echo "the tarball works"

@@ -236,6 +236,8 @@ const LIBRARY: &[Step] = &[
     aside("dpkg -S /usr/lib/*/libcowsql.so.0").prints("libcowsql0-dq:"),
     documented("apt install ./libdqlite0-dq_*.deb").before("cd target/dist; yes |"),
     aside("dpkg -S /usr/lib/*/libdqlite.so.0").prints("libdqlite0-dq:"),
+    documented("apt install ./libdqlite1-dq_*.deb").before("cd target/dist; yes |"),
+    aside("dpkg -S /usr/lib/*/libdqlite.so.1").prints("libdqlite1-dq:"),
     aside("apt install -y ./target/dist/libdqlite-dev-dq_*.deb"),
     aside("pkg-config --cflags --libs dqlite")
         .before(r#"printf %s "$NODE_IN_C" | gcc -o /opt/node -x c - $("#)

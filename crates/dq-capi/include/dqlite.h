@@ -1,5 +1,5 @@
 /*
- * The C API of dqlite 1.18.7, as implemented by the dq project's libdqlite.so.0.
+ * The C API of dqlite 1.18.8, as implemented by the dq project's libdqlite.so.1.
  *
  * These rules apply to all functions:
  *
@@ -41,7 +41,7 @@ extern "C" {
 
 #define DQLITE_VERSION_MAJOR 1
 #define DQLITE_VERSION_MINOR 18
-#define DQLITE_VERSION_RELEASE 7
+#define DQLITE_VERSION_RELEASE 8
 #define DQLITE_VERSION_NUMBER \
 	(DQLITE_VERSION_MAJOR * 10000 + DQLITE_VERSION_MINOR * 100 + DQLITE_VERSION_RELEASE)
 
@@ -291,6 +291,37 @@ DQLITE_API DQLITE_EXPERIMENTAL int dqlite_server_set_bind_address(dqlite_server 
 DQLITE_API DQLITE_EXPERIMENTAL int dqlite_server_set_connect_func(dqlite_server *server,
 								  dqlite_connect_func f,
 								  void *arg);
+
+/* A server's Raft state. */
+struct dqlite_trace
+{
+	uint64_t state;           /* 0 failed, 1 follower, 2 candidate, 3 leader */
+	uint64_t term;
+	uint64_t last_stored;     /* the last log entry that is on this server's disk */
+	uint64_t commit_index;    /* the last entry that it knows to be committed */
+	uint64_t last_applied;    /* the last stored entry that its databases include */
+	uint64_t known_leader_id; /* 0 if it knows no leader */
+	uint64_t voted_for;       /* in this term; 0 if it has not voted */
+};
+
+/* The trace is valid only during the call. */
+typedef void (*dqlite_trace_cb)(void *data, const struct dqlite_trace *trace);
+
+/*
+ * Sets or replaces the server's trace callback, or removes it if cb is NULL. May be called at any
+ * time. While the server runs, the callback gets its current state, and then each change.
+ *
+ * The calls come one at a time from a thread of the library, and do not delay the server. A
+ * callback that falls behind gets only the newest of the states that differ in nothing but their
+ * indexes, and at most the last 1024 states. It may call this library, even to destroy the server.
+ *
+ * This function, dqlite_server_stop and dqlite_server_destroy drop the states that are waiting, and
+ * wait for a call in progress unless they are called from it. The data can then be freed. A stopped
+ * server keeps its callback for the next start.
+ */
+DQLITE_API DQLITE_EXPERIMENTAL void dqlite_server_register_trace_callback(dqlite_server *server,
+									  dqlite_trace_cb cb,
+									  void *data);
 
 /*
  * Starts the server. On the first start, it has joined the cluster when this returns 0. On later

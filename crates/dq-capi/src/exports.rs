@@ -17,6 +17,7 @@ use crate::members::{self, NodeInfo};
 use crate::node::{NodeObject, wall_nanos};
 use crate::node_id;
 use crate::owner;
+use crate::version;
 
 /// The object behind `struct dqlite_node`.
 #[derive(Debug)]
@@ -36,16 +37,12 @@ unsafe impl Sync for StaticText {}
 
 /// The dqlite version whose API this implements, followed by this library's own version.
 #[unsafe(no_mangle)]
-pub static dqlite_version_string: StaticText = StaticText(
-    concat!("1.18.7@dq-", env!("CARGO_PKG_VERSION"), "\0")
-        .as_ptr()
-        .cast(),
-);
+pub static dqlite_version_string: StaticText = StaticText(version::text());
 
-/// Returns the dqlite version whose API this implements: 1.18.7.
+/// Returns the dqlite version whose API this implements.
 #[unsafe(no_mangle)]
 pub extern "C" fn dqlite_version_number() -> c_int {
-    11807
+    version::number()
 }
 
 /// Returns a node ID derived from an address and the current time.

@@ -1,10 +1,11 @@
-//! `libdqlite.so.0`: the C API of dqlite 1.18.7, implemented in Rust.
+//! `libdqlite.so.1`: the C API of dqlite 1.18.8, implemented in Rust.
 //!
 //! Applications built against C dqlite, such as go-dqlite and its users, run on this library unchanged. The header,
 //! `include/dqlite.h`, states the caller's obligations once for all functions: handles come from this library and are
 //! not used after their `destroy`, and strings are NUL-terminated.
 //!
-//! `scripts/build-capi` also makes `libcowsql.so.0` and `cowsql.h` from this crate, by renaming `dqlite_*` to `cowsql_*`.
+//! `scripts/build-capi` also makes `libdqlite.so.0` from this crate, which has the version and the results of 1.18.7; see
+//! `version`. From that it makes `libcowsql.so.0` and `cowsql.h`, by renaming `dqlite_*` to `cowsql_*`.
 //!
 //! ```text
 //!   C ──▶ exports   converts pointers to references and errors to codes and messages; catches panics
@@ -17,6 +18,7 @@
 //!            └── handover   ── client ──▶ the cluster, over the wire
 //!          extensions   functions that C dqlite does not have
 //!          server   dqlite_server: a node that persists its identity and the member list
+//!            └── raft_trace   the application's trace callback
 //! ```
 //!
 //! Invariants:
@@ -40,7 +42,7 @@
 //!
 //! # Differences from C dqlite
 //!
-//! | Case | C dqlite 1.18.6 | dq |
+//! | Case | C dqlite 1.18.8 | dq |
 //! |---|---|---|
 //! | Misuse, such as starting a node twice | Aborts, crashes or hangs | Returns an error with a message |
 //! | Starting a sole voter | Leads in the stored term | Starts a new term and appends an entry, so `describe_last_entry` reports a higher index and term |
@@ -54,6 +56,9 @@
 //! | Unknown role codes | Treated as standby | Rejected |
 //! | `dqlite_node_enable_disk_mode` | Removed in 1.18.3 | No effect |
 //! | Servers that join through the `dqlite_server` functions | Stay spares, and cannot restart after the whole cluster has stopped | Are assigned roles, and restart normally |
+//! | When the trace callback is called | At the start, and after every message and tick | With the current state, and then whenever that has changed |
+//! | A slow trace callback | Blocks the node | Runs on its own thread, and may skip states |
+//! | Registering a trace callback before the start | Crashes | Allowed, and the callback also outlasts a restart |
 //! | Exported symbols | The API and dozens of internals | The API and `dqx_*` |
 //!
 //! # Further differences from cowsql
@@ -87,7 +92,9 @@ mod members;
 mod node;
 mod node_id;
 mod owner;
+mod raft_trace;
 mod server;
 pub mod server_exports;
 mod silent_leader;
 mod trace;
+mod version;

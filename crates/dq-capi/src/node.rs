@@ -18,7 +18,7 @@ use dq_raft::disk::Disk;
 use dq_raft::log::identity;
 use dq_raft::{OpenError, RecoverError, RecoverOptions};
 use dq_server::internals::{
-    BoundSocket, Dial, Fault, MetricsEndpoint, PlainDialer, UnixPeers, directory,
+    BoundSocket, Dial, Fault, Meter, MetricsEndpoint, PlainDialer, UnixPeers, directory,
 };
 use dq_server::{BindAddr, Node, NodeBuilder, RoleTargets, StartError};
 use dq_vfs::Extension;
@@ -29,7 +29,7 @@ use crate::address;
 use crate::code::{Result, error, misuse};
 use crate::dial::{Dialer, SharedDialer};
 use crate::handover::Handover;
-use crate::{defaults, linger, silent_leader, trace};
+use crate::{defaults, linger, silent_leader, trace, version};
 
 /// Maximum network latency: one hour.
 const LATENCY_MS_MAX: u64 = 3_600_000;
@@ -365,7 +365,7 @@ impl NodeObject {
             // C dqlite has no such limit, so applications have no way to raise it.
             .client_memory(isize::MAX as u64)
             .follow_c_dqlite()
-            .null_in_typed_columns(false)
+            .null_in_typed_columns(version::sends_null_in_typed_columns())
             .outlasts_lease(false)
             .roles(self.manages_roles.then_some(self.targets))
             .cluster_identity(false);
@@ -399,6 +399,14 @@ impl NodeObject {
             id: self.id,
             address: self.address.clone(),
         })
+    }
+
+    /// Returns the node's meter while it is running.
+    pub(crate) fn meter(&self) -> Option<Meter> {
+        match &self.state {
+            State::Running(node) => Some(node.meter().clone()),
+            State::New | State::Stopped => None,
+        }
     }
 
     /// Returns the dialer for connections to other nodes.

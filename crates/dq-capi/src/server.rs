@@ -36,6 +36,7 @@ use crate::dial::{ConnectFn, Dialer};
 use crate::handover::Handover;
 use crate::node::{NodeObject, wall_nanos};
 use crate::node_id;
+use crate::raft_trace::Tracer;
 
 /// Interval between refreshes of the member list.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
@@ -56,6 +57,8 @@ pub(crate) struct ServerObject {
     connect: Option<Connect>,
     /// Shared, so that other threads can read it while a start is in progress.
     id: Arc<AtomicU64>,
+    /// Shared, so that a caller can wait for the callback without holding the server's lock.
+    tracer: Arc<Tracer>,
     running: Option<Running>,
     /// Stopped nodes, which may still have calls to the connect function in flight.
     stopped: Vec<NodeObject>,
@@ -93,6 +96,7 @@ impl ServerObject {
             bind: None,
             connect: None,
             id: Arc::default(),
+            tracer: Arc::default(),
             running: None,
             stopped: Vec::new(),
         }
@@ -133,6 +137,10 @@ impl ServerObject {
         Arc::clone(&self.id)
     }
 
+    pub(crate) fn tracer(&self) -> &Arc<Tracer> {
+        &self.tracer
+    }
+
     pub(crate) fn start(&mut self) -> Result<()> {
         self.ensure_not_running()?;
         let store = FileStore::new(self.dir.join("node-store"));
@@ -155,6 +163,7 @@ impl ServerObject {
         node.enable_role_management()?;
         node.start()?;
         self.id.store(info.id, Ordering::Relaxed);
+        self.tracer.set_node(node.meter());
 
         let joins = info.id != BOOTSTRAP_ID && members.is_empty();
         let result = (|| {
@@ -176,6 +185,7 @@ impl ServerObject {
                 .map_err(|why| error(format!("cannot write node-store: {why}")))
         })();
         if let Err(failure) = result {
+            self.tracer.set_node(None);
             // Report why the start failed, even if stopping fails too.
             let _ = node.stop();
             self.stopped.push(node);
@@ -197,6 +207,7 @@ impl ServerObject {
         let Some(mut running) = self.running.take() else {
             return Err(misuse("the server is not running"));
         };
+        self.tracer.set_node(None);
         running.refresher.stop();
         let result = running.node.stop();
         self.stopped.push(running.node);

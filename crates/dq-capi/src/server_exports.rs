@@ -14,6 +14,7 @@ use crate::dial::ConnectFn;
 use crate::exports::{functions, path, text};
 use crate::lock::CheckedMutex;
 use crate::owner;
+use crate::raft_trace::{Callback, TraceFn, Tracer};
 use crate::server::ServerObject;
 
 /// The object behind `struct dqlite_server`.
@@ -21,6 +22,7 @@ use crate::server::ServerObject;
 pub struct DqliteServer {
     object: CheckedMutex<ServerObject>,
     id: Arc<AtomicU64>,
+    tracer: Arc<Tracer>,
     owner: Owner,
 }
 
@@ -40,6 +42,7 @@ pub unsafe extern "C" fn dqlite_server_create(
             let object = ServerObject::new(dir);
             let server = Box::new(DqliteServer {
                 id: object.id(),
+                tracer: Arc::clone(object.tracer()),
                 object: CheckedMutex::new(object),
                 owner: Owner::default(),
             });
@@ -56,9 +59,13 @@ pub unsafe extern "C" fn dqlite_server_create(
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_server_destroy(server: *mut DqliteServer) {
     // SAFETY: NULL or a server.
-    if unsafe { server.as_ref() }.is_none_or(|server| server.owner.forked_from().is_some()) {
-        return;
-    }
+    let tracer = match unsafe { server.as_ref() } {
+        Some(server) if server.owner.forked_from().is_none() => Arc::clone(&server.tracer),
+        _ => return,
+    };
+    // The callback may be using the server.
+    tracer.close();
+    tracer.wait_for_outdated_call();
     // SAFETY: it came from dqlite_server_create and is not used again.
     let server = unsafe { Box::from_raw(server) };
     let _ = catch_unwind(AssertUnwindSafe(|| {
@@ -124,6 +131,22 @@ pub unsafe extern "C" fn dqlite_server_set_auto_join(
     unsafe { call(server, |object| object.add_to_join(read()?)) }
 }
 
+/// Sets, replaces or removes the function that gets the changes of the Raft state.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn dqlite_server_register_trace_callback(
+    server: *mut DqliteServer,
+    function: Option<TraceFn>,
+    data: *mut c_void,
+) {
+    let callback = function.map(|function| Callback { function, data });
+    let register = |object: &mut ServerObject| {
+        object.tracer().set_callback(callback);
+        Ok(())
+    };
+    // SAFETY: a server.
+    unsafe { call(server, register) };
+}
+
 /// Returns the server's ID, or 0 before the first start.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_server_get_id(server: *mut DqliteServer) -> c_ulonglong {
@@ -173,11 +196,12 @@ unsafe fn call(
             }
             done
         });
-        done.unwrap_or_else(|| {
-            Err(misuse(
-                "reentrant call: this thread is already in a call on the server",
-            ))
-        })
+        let done = done.ok_or_else(|| {
+            misuse("reentrant call: this thread is already in a call on the server")
+        })?;
+        // After a stop, or a change of the callback, the application may free the callback's data.
+        server.tracer.wait_for_outdated_call();
+        done
     })
 }
 

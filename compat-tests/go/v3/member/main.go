@@ -84,6 +84,18 @@ func (m *member) write(text string) error {
 	return tx.Commit()
 }
 
+// Stores NULL in a BOOLEAN and a DATETIME column, and returns whether each comes back as a value.
+func (m *member) null() (isValue struct{ boolean, date bool }, err error) {
+	if _, err = m.db.Exec("CREATE TABLE IF NOT EXISTS nulls (b BOOLEAN, d DATETIME); INSERT INTO nulls DEFAULT VALUES"); err != nil {
+		return isValue, err
+	}
+	var boolean sql.NullBool
+	var date sql.NullTime
+	err = m.db.QueryRow("SELECT b, d FROM nulls").Scan(&boolean, &date)
+	isValue.boolean, isValue.date = boolean.Valid, date.Valid
+	return isValue, err
+}
+
 // Asks for the leadership, and returns whether this member had it already.
 func (m *member) lead() (bool, error) {
 	cli, err := m.node.FindLeader(ctx)
@@ -143,6 +155,8 @@ func (m *member) run(command, argument string) (result any, err error) {
 		err = m.write(argument)
 	case "count":
 		err = m.db.QueryRow("SELECT count(*) FROM notes").Scan(&result)
+	case "null":
+		result, err = m.null()
 	case "lead":
 		result, err = m.lead()
 	case "roles":

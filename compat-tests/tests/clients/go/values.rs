@@ -109,7 +109,7 @@ fn library_binds_parameters_as_c_dqlite() {
 }
 
 #[test]
-fn null_in_a_boolean_column_is_null_except_in_the_library() {
+fn null_in_a_boolean_column_is_null_by_default() {
     needs!(Kind::Dq, "go");
     let read = |go: &mut Caller| {
         go.ok(
@@ -119,7 +119,7 @@ fn null_in_a_boolean_column_is_null_except_in_the_library() {
         go.ok("first", "SELECT b FROM t")
     };
     on_each_route(|go, _| assert_eq!(read(go), "<nil>"));
-    on_library(|go, _| assert_eq!(read(go), "false"));
+    on_library(|go, _| assert_eq!(read(go), "<nil>"));
     for (option, value) in [
         ("--null-in-typed-columns", "<nil>"),
         ("--null-in-typed-columns=false", "false"),
