@@ -36,11 +36,17 @@ pub(crate) fn library(dir: &Path, file: Option<&Path>) -> io::Result<PathBuf> {
     let file = file.unwrap_or(&built);
     let ours = dir.canonicalize()?.join("bench-capi");
     std::fs::create_dir_all(&ours)?;
-    let code = std::fs::read(file)
+    let mut code = std::fs::read(file)
         .map_err(|error| io::Error::other(format!("{}: {error}", file.display())))?;
-    for name in ["libdqlite.so", "libdqlite.so.0"] {
+    for name in ["libdqlite.so", "libdqlite.so.1"] {
         std::fs::write(ours.join(name), &code)?;
     }
+    // Debian's programs expect the results of 1.18.7. scripts/build-capi changes the same text, but would compile everything again.
+    let version = b"1.18.8@dq-";
+    if let Some(at) = code.windows(version.len()).position(|it| it == version) {
+        code[at..at + version.len()].copy_from_slice(b"1.18.7@dq-");
+    }
+    std::fs::write(ours.join("libdqlite.so.0"), &code)?;
     Ok(ours)
 }
 

@@ -32,8 +32,10 @@ pub(super) struct Programs<'a> {
     slow_sync: &'a SlowSync,
     /// The directory of dq's library.
     dq: &'a Path,
-    /// The directory of C dqlite and the glibc that it needs.
+    /// The directory that has C dqlite under both sonames.
     c: PathBuf,
+    /// The directory of the glibc and the other libraries that it needs.
+    system: PathBuf,
     /// The loader of that glibc. Both libraries run with it, so that nothing else differs.
     loader: PathBuf,
     pub(super) c_version: String,
@@ -51,16 +53,18 @@ impl<'a> Programs<'a> {
             io::Error::other(format!("no C dqlite in {dir}: run scripts/fetch-upstream"))
         };
         let c_version = fs::read_to_string(upstream.join("version")).map_err(|_| missing())?;
-        let mut c = upstream.join("libdqlite.so.0").canonicalize()?;
-        c.pop();
-        let mut files = fs::read_dir(&c)?.flatten();
+        let library = upstream.join("libdqlite.so.1").canonicalize();
+        let mut system = library.map_err(|_| missing())?;
+        system.pop();
+        let mut files = fs::read_dir(&system)?.flatten();
         let loader = files.find(|it| it.file_name().to_string_lossy().starts_with("ld-linux"));
         Ok(Programs {
             loader: loader.ok_or_else(missing)?.path(),
             application: build_application(&options.dir, dq)?,
             slow_sync,
             dq,
-            c,
+            c: upstream.canonicalize()?,
+            system,
             c_version: c_version.trim().to_owned(),
         })
     }
@@ -72,7 +76,7 @@ impl<'a> Programs<'a> {
             command.envs(settings.iter().copied());
             search.extend([self.dq.as_os_str(), ":".as_ref()]);
         }
-        search.push(&self.c);
+        search.extend([self.c.as_os_str(), ":".as_ref(), self.system.as_os_str()]);
         command
             .arg("--library-path")
             .arg(search)

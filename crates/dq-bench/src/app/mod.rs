@@ -43,7 +43,7 @@ pub(crate) struct Options {
     /// Seconds of a turn.
     #[arg(long, value_name = "SECONDS", default_value = "3", value_parser = crate::seconds)]
     duration: Duration,
-    /// A release build of dq's libdqlite.so.0, to measure in place of the one beside this program.
+    /// A release build of dq's libdqlite.so, to measure in place of the one beside this program.
     #[arg(long, value_name = "FILE")]
     library: Option<PathBuf>,
     /// The directory that scripts/fetch-upstream has unpacked C dqlite in.
