@@ -104,8 +104,7 @@ fn case_numbers_are_unique_and_contiguous() {
 
 #[test]
 fn c_dqlite_matches_recorded_responses() {
-    let target = env::var("DQ_C_TARGET").unwrap_or("c-1.11.1".to_owned());
-    run_all(Kind::C, &target);
+    run_all(Kind::C, &crate::c_target());
 }
 
 #[test]

@@ -34,13 +34,14 @@ fn start(kind: Kind) -> Server {
         parent_dir: memory_dir(),
         ..Options::default()
     };
-    testutil::start(kind, options.with(&["--null-in-typed-columns=false"]))
+    let nulls = format!("--null-in-typed-columns={}", crate::c_sends_null());
+    testutil::start(kind, options.with(&[&nulls]))
 }
 
 #[test]
 fn random_requests_match_c_dqlite() {
     needs!(Kind::C);
-    let target = std::env::var("DQ_C_TARGET").unwrap_or("c-1.11.1".to_owned());
+    let target = crate::c_target();
     let budget = budget();
     let (mut c, mut ours) = (start(Kind::C), start(Kind::Dq));
     let summary = run(&mut c, &target, &mut ours, budget).unwrap_or_else(|how| panic!("{how}"));

@@ -137,8 +137,7 @@ fn rows_become_structs(kind: Kind) {
     };
     assert_eq!(note, want(7, Some("x"), Some(true), due));
     let note: Note = pool.query_one(sql, [8]).expect("read");
-    // C dqlite does not distinguish NULL from false.
-    let done = (kind == Kind::C).then_some(false);
+    let done = (kind == Kind::C && !crate::c_sends_null()).then_some(false);
     assert_eq!(note, want(8, None, done, None));
 
     let sql = "SELECT id, text FROM note WHERE id >= ?";

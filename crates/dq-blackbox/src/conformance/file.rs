@@ -4,9 +4,21 @@ use std::fmt;
 
 use super::Result;
 
-/// Returns whether a server name in a case matches `server`. The name `c` matches every version of C dqlite.
+/// Returns whether a server name in a case matches `server`. The name `c` matches every version of C dqlite, and
+/// `c<1.18.8` those before that one.
 pub fn covers(name: &str, server: &str) -> bool {
-    name == server || (name == "c" && server.starts_with("c-"))
+    let Some(version) = server.strip_prefix("c-") else {
+        return name == server;
+    };
+    // Debian may append something, as in 1.18.8+ds.
+    let numbers = |version: &str| {
+        let parts = version.split(|c: char| !c.is_ascii_digit());
+        Vec::from_iter(parts.map_while(|part| part.parse::<u32>().ok()))
+    };
+    match name.strip_prefix("c<") {
+        Some(limit) => numbers(version) < numbers(limit),
+        None => name == server || name == "c",
+    }
 }
 
 /// A case file. Displaying it reproduces the source, with any newly recorded responses.
@@ -108,6 +120,19 @@ impl Block {
         } else if self.response(server) != response {
             self.responses.push((server.to_owned(), response));
         }
+    }
+}
+
+#[test]
+fn versions_are_compared_as_numbers() {
+    for (server, is_older) in [
+        ("c-1.9.0", true),
+        ("c-1.18.7", true),
+        ("c-1.18.8+ds", false),
+        ("c-1.18.10", false),
+        ("dq", false),
+    ] {
+        assert_eq!(covers("c<1.18.8", server), is_older, "{server}");
     }
 }
 

@@ -53,7 +53,7 @@ pub(super) const DIFFERENCES: &[Difference] = &[
     },
     Difference {
         name: "a query's failure comes behind its columns and rows",
-        targets: &["c"],
+        targets: &["c<1.18.8"],
         explains: |_, c, ours| failure_behind_rows(c, ours),
     },
     Difference {

@@ -44,7 +44,7 @@ struct Session {
     prepared: Vec<(usize, bool, usize)>,
 }
 
-/// The servers that survive an `INSERT OR FAIL` that stores a row and then fails. C dqlite 1.18.7 hangs after one, and
+/// The servers that survive an `INSERT OR FAIL` that stores a row and then fails. C dqlite 1.18.8 hangs after one, and
 /// releases that have not been tried are spared it too.
 const SURVIVE_OR_FAIL: [&str; 2] = ["dq", "c-1.11.1"];
 
