@@ -72,8 +72,8 @@
 //!
 //! A row converts to a single value, a tuple or a struct that derives [`FromRow`]. A value that does not fit the requested
 //! type is an error: for example, an integer that a float would round, or text containing a NUL, which can only be read
-//! as bytes. C dqlite loses information before the client can check it in two cases: it sends false for NULL in BOOLEAN
-//! columns, and it truncates text at the first NUL.
+//! as bytes. C dqlite loses information before the client can check it in two cases: before 1.18.8 it sends false for NULL
+//! in BOOLEAN columns, and it truncates text at the first NUL.
 //!
 //! ```no_run
 //! use dq_client::{FromRow, Pool, named};

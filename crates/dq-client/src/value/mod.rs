@@ -50,7 +50,7 @@ pub enum Value {
     /// A number in a column declared as DATETIME, DATE or TIMESTAMP, by convention in seconds since 1970.
     /// Sent as an integer.
     UnixTime(i64),
-    /// Text in a column declared as DATETIME, DATE or TIMESTAMP. C dqlite up to 1.18 sends NULL as empty text.
+    /// Text in a column declared as DATETIME, DATE or TIMESTAMP. C dqlite before 1.18.8 sends NULL as empty text.
     Iso8601(String),
 }
 

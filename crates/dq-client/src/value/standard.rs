@@ -274,9 +274,9 @@ impl<T: ToValue> ToValue for Option<T> {
     }
 }
 
-/// `None` for NULL, and for the empty text that C dqlite up to 1.18 sends for NULL in date columns.
+/// `None` for NULL, and for the empty text that C dqlite before 1.18.8 sends for NULL in date columns.
 ///
-/// C dqlite sends false for NULL in a BOOLEAN column, which is indistinguishable from a stored false.
+/// It also sends false for NULL in a BOOLEAN column, which is indistinguishable from a stored false.
 impl<T: FromValue> FromValue for Option<T> {
     fn from_value(value: ValueRef<'_>) -> Result<Option<T>> {
         match value {
