@@ -113,7 +113,7 @@ pub struct Plan {
     pub receipt_clients: usize,
     /// Number of clients whose transactions read before they write, and act on what they are told.
     pub transaction_clients: usize,
-    /// Number of clients that keep asking whether a list has changed.
+    /// Number of clients that keep asking whether a list has changed. Each comes with an impatient writer.
     pub polling_clients: usize,
     /// Run in-process reads on the nodes.
     pub program_reads: bool,
