@@ -210,7 +210,6 @@ impl Driver {
     /// Resets the sequence numbers and held leases at the start of a leadership.
     pub(super) fn reset_leader_state(&mut self) {
         self.read_index.heartbeats = Default::default();
-        self.read_index.quickest = Default::default();
         self.lease.held = Held::default();
     }
 

@@ -48,7 +48,6 @@ mod lease;
 mod log;
 mod log_catchup;
 mod lost_log;
-mod quickest_voters;
 mod read_index;
 mod read_lease;
 mod ready;

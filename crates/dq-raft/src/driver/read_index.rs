@@ -6,8 +6,7 @@
 //! - *entry*: an entry created at or after `t` has been applied. This works whichever implementation the quorum runs.
 //! - *heartbeat*: a quorum has acknowledged a heartbeat first sent after `t`. Terms only increase, so a quorum that was
 //!   still in this leader's term after `t` had not elected another leader before it. This costs one round trip, which
-//!   all waiting reads share, and needs no clock. Only dq nodes support heartbeat sequence numbers. On a fast network,
-//!   only [the quickest voters](super::quickest_voters) get the heartbeat.
+//!   all waiting reads share, and needs no clock. Only dq nodes support heartbeat sequence numbers.
 //! - *lease*: a quorum has granted leases that extend beyond `t`. See [`lease`](super::lease).
 //!
 //! ```text
@@ -40,7 +39,6 @@ use dq_wire::request::FollowerState;
 use super::Driver;
 use super::bounds::HEARTBEAT_SEQS_MAX;
 use super::failure_detector::Connection;
-use super::quickest_voters::QuickestVoters;
 use crate::membership::voters;
 use crate::message::{AppendEntriesResult, HeartbeatSeq, Message};
 
@@ -113,7 +111,6 @@ pub(super) struct Heartbeats {
 #[derive(Debug, Default)]
 pub(super) struct ReadIndex {
     pub(super) heartbeats: Heartbeats,
-    pub(super) quickest: QuickestVoters,
     /// Peers known to run dq on their current connections.
     numbering: BTreeSet<u64>,
     /// The last log index when the connection to a peer was lost. It is kept until the peer shows again that it runs
@@ -159,7 +156,7 @@ impl Heartbeats {
         Some(at)
     }
 
-    pub(super) fn has_acknowledged(&self, id: u64, after: u32) -> bool {
+    fn has_acknowledged(&self, id: u64, after: u32) -> bool {
         self.acknowledged
             .get(&id)
             .is_some_and(|highest| *highest > after)
@@ -248,7 +245,7 @@ impl Driver {
             return;
         }
         self.advance_to(now_ms);
-        self.ask_quickest_voters();
+        self.send_numbered_heartbeats();
         self.drain();
     }
 
@@ -294,15 +291,11 @@ impl Driver {
         lost_at.is_some_and(|index| *index >= self.last_index())
     }
 
-    /// Sends a heartbeat with a new number to each voter that supports them.
+    /// Sends a heartbeat with a new number to each voter that supports them. Asking only as many as a quorum needs would save
+    /// packets, but hardly any CPU time, since a lone read would then wait for one follower instead of the quicker of two.
     pub(super) fn send_numbered_heartbeats(&mut self) {
-        self.send_numbered_heartbeats_to(|_| true);
-    }
-
-    /// Like [`Driver::send_numbered_heartbeats`], for some of the voters.
-    pub(super) fn send_numbered_heartbeats_to(&mut self, is_asked: impl Fn(u64) -> bool) {
         let peers: Vec<u64> = voters(self.configuration())
-            .filter(|id| is_asked(*id) && self.numbers_heartbeats(*id))
+            .filter(|id| self.numbers_heartbeats(*id))
             .collect();
         if peers.is_empty() {
             return;
@@ -366,15 +359,6 @@ impl Driver {
         {
             self.read_index.heartbeats.wanted = None;
         }
-        self.update_quickest_voters();
-    }
-
-    /// Returns when the oldest number was first used that no quorum has acknowledged, if reads wait for it or for a later one.
-    pub(super) fn oldest_unconfirmed_heartbeat(&self) -> Option<u64> {
-        let Heartbeats { sent, wanted, .. } = &self.read_index.heartbeats;
-        wanted.as_ref()?;
-        let confirmed = sent.partition_point(|(seq, _)| self.has_majority_acknowledged(seq - 1));
-        sent.get(confirmed).map(|(_, at)| *at)
     }
 
     /// Returns whether a quorum has acknowledged a heartbeat with a number above `after`.
@@ -401,7 +385,6 @@ impl Driver {
             heartbeats,
             numbering,
             lost_at,
-            ..
         } = &mut self.read_index;
         heartbeats.acknowledged.retain(|id, _| stays(id));
         numbering.retain(stays);

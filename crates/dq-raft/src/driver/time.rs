@@ -100,7 +100,6 @@ impl Driver {
             .min(self.disk_deadline())
             .min(self.detector_deadline())
             .min(self.read_lease_deadline())
-            .min(self.quickest_voters_deadline())
     }
 
     /// Advances the timers. Call it at [`Driver::deadline`]; calling it early is harmless.
@@ -121,7 +120,6 @@ impl Driver {
         self.clock.last_tick += due as u64 * self.clock.ticks.ms;
         self.run_detector();
         self.renew_read_leases();
-        self.ask_all_voters_if_late();
         self.expire_snapshots();
         self.transfer_if_disk_unhealthy();
         self.drain();

@@ -12,7 +12,6 @@ mod following;
 mod leader;
 mod log_catchup;
 mod lost_log;
-mod quickest_voters;
 mod read_leases;
 mod reads;
 mod single;
