@@ -133,7 +133,7 @@ impl Application {
     ) -> io::Result<Application> {
         let hosts = [0, 1, 2].map(|at| address(at).to_string());
         let mut cluster = Cluster::new(Path::new(MEMORY), &hosts.each_ref().map(String::as_str))?;
-        let syncs = SyncCounter::new()?;
+        let syncs = SyncCounter::new(&machines)?;
         for (host, namespace) in hosts.iter().zip(&machines.namespaces) {
             let command = programs.command(subject, &syncs);
             namespace.within(|| cluster.add(command, format!("{host}:9000")))?;

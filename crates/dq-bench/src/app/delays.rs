@@ -6,10 +6,15 @@ use std::process::Command;
 
 use tempfile::NamedTempFile;
 
+use crate::network::delay_check::Delayed;
+use crate::network::machines::Machines;
 use crate::preload;
 
-/// The time of a round trip, and of a sync.
+/// The time of a round trip, and of a sync, as between data centres in one region.
 pub(super) const DELAY_US: u32 = 2000;
+
+/// The same within a data centre.
+pub(super) const SHORT_DELAY_US: u32 = 300;
 
 /// The data is in memory, so that a sync takes only the time that is added to it.
 pub(super) const MEMORY: &str = "/dev/shm";
@@ -23,24 +28,31 @@ impl SlowSync {
     }
 
     /// Makes a program's syncs slow, and counts them.
-    pub(super) fn apply(&self, command: &mut Command, counter: &SyncCounter) {
+    pub(super) fn apply(&self, command: &mut Command, syncs: &SyncCounter) {
         command
             .env("LD_PRELOAD", &self.0)
-            .env("SYNC_US", DELAY_US.to_string())
-            .env("SYNC_COUNTER", counter.0.path());
+            .env("SYNC_US", syncs.delay_us.to_string())
+            .env("SYNC_COUNTER", syncs.file.path());
     }
 }
 
 /// Counts the delayed syncs of a cluster's members.
-pub(super) struct SyncCounter(NamedTempFile);
+pub(super) struct SyncCounter {
+    file: NamedTempFile,
+    delay_us: f64,
+}
 
 impl SyncCounter {
-    pub(super) fn new() -> io::Result<SyncCounter> {
-        NamedTempFile::new_in(MEMORY).map(SyncCounter)
+    /// A sync on these machines takes as long as a round trip between them.
+    pub(super) fn new(machines: &Machines) -> io::Result<SyncCounter> {
+        Ok(SyncCounter {
+            file: NamedTempFile::new_in(MEMORY)?,
+            delay_us: machines.wanted_us(),
+        })
     }
 
     pub(super) fn total(&self) -> io::Result<u64> {
-        Ok(self.0.as_file().metadata()?.len())
+        Ok(self.file.as_file().metadata()?.len())
     }
 
     /// Returns the syncs since the total was `before`. A load that writes must have had some.

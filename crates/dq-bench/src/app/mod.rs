@@ -6,7 +6,7 @@
 //! committed. The rate counts the commits within a turn, and the other figures include those that finish after it.
 //!
 //! The current C dqlite runs with a busy timeout of 5 s, and with its default of none. The faster of the two is the
-//! peer for each load. dq runs with its defaults, and with the refresh and early results.
+//! peer for each load. The tables begin with dq's defaults, for which it gets no variable.
 
 mod cluster;
 mod delays;
@@ -28,7 +28,7 @@ use crate::network::machines::Machines;
 use crate::rounds::Rounds;
 use crate::{document, in_parallel};
 use cluster::{Application, Programs, Subject};
-use delays::{DELAY_US, SlowSync};
+use delays::{DELAY_US, SHORT_DELAY_US, SlowSync};
 use results::{Turn, faster, median_of};
 
 /// The libraries, the duration and the output.
@@ -75,20 +75,37 @@ const PAUSE_MAX: Duration = Duration::from_secs(15);
 /// Environment variables and their values.
 type Settings = &'static [(&'static str, &'static str)];
 
-/// The default without a hypervisor, and the one under it.
+/// The default without a hypervisor.
 const LEASE: (&str, &str) = ("DQ_READS", "lease");
-const QUORUM: (&str, &str) = ("DQ_READS", "quorum");
 
-/// The settings that the manual recommends for LXD.
-const BOTH_SETTINGS: Settings = &[
+/// With a lease, the settings that the manual recommends for LXD.
+const TUNED: Settings = &[
     ("DQ_REFRESH_TRANSACTIONS", "true"),
     ("DQ_EARLY_RESULTS", "true"),
     LEASE,
 ];
 
-const DQ: Subject = Subject::Dq(&[LEASE]);
-const DQ_WITH_BOTH: Subject = Subject::Dq(BOTH_SETTINGS);
-const DQ_WITH_RESET: Subject = Subject::Dq(&[("DQ_RESET_SILENT_LEADER", "true"), LEASE]);
+/// Clusters of dq that take turns with C dqlite on one kind of network.
+#[derive(Clone, Copy)]
+struct Comparison {
+    delay_us: u32,
+    /// Each cluster's label in the table, and its settings.
+    clusters: &'static [(&'static str, Settings)],
+}
+
+const COMPARISONS: [Comparison; 2] = [
+    Comparison {
+        delay_us: DELAY_US,
+        clusters: &[("defaults", &[]), ("leases", &[LEASE]), ("tuned", TUNED)],
+    },
+    Comparison {
+        delay_us: SHORT_DELAY_US,
+        clusters: &[("defaults, 0.3 ms", &[])],
+    },
+];
+
+const DQ: Subject = Subject::Dq(&[]);
+const DQ_WITH_RESET: Subject = Subject::Dq(&[("DQ_RESET_SILENT_LEADER", "true")]);
 const C: Subject = Subject::C {
     has_busy_timeout: true,
 };
@@ -163,51 +180,65 @@ fn compare_transactions(
     options: &Options,
     programs: &Programs<'_>,
 ) -> io::Result<(String, String)> {
-    let subjects = [DQ, DQ_WITH_BOTH, C, C_WITHOUT_TIMEOUT];
-    let mut applications = Vec::new();
-    for subject in subjects {
-        let mut application = Application::start(programs, subject, Machines::new(DELAY_US)?)?;
-        take_turn(&mut application, LOADS[0], WARM_UP)?;
-        applications.push(application);
-    }
+    let mut text = format!(
+        "Transactions per second, with p50 / p99 in milliseconds. Medians of {} of {} s.\n\n",
+        options.rounds,
+        options.duration.as_secs_f64()
+    );
+    text += &results::head(&programs.c_version, "writes", "Busy errors per write");
     let mut csv = "load,library,busy_timeout_s,per_s,p50_ms,p99_ms,leader_percent,\
                    busy_errors_per_write,syncs_per_write_and_member,round_trip_ms\n"
         .to_owned();
     eprint!("{csv}");
+    for comparison in COMPARISONS {
+        text += &transaction_rows(options, programs, comparison, &mut csv)?;
+    }
+    Ok((text, csv))
+}
+
+/// Returns the rows of one comparison, and adds its rounds to `csv`.
+fn transaction_rows(
+    options: &Options,
+    programs: &Programs<'_>,
+    comparison: Comparison,
+    csv: &mut String,
+) -> io::Result<String> {
+    let peers = [C, C_WITHOUT_TIMEOUT].map(|subject| ("C dqlite".to_owned(), subject));
+    let ours = comparison.clusters.iter();
+    let ours = ours.map(|(label, settings)| (format!("dq: {label}"), Subject::Dq(settings)));
+    let subjects = Vec::from_iter(peers.into_iter().chain(ours));
+    let mut applications = Vec::new();
+    for (_, subject) in &subjects {
+        let machines = Machines::new(comparison.delay_us)?;
+        let mut application = Application::start(programs, *subject, machines)?;
+        take_turn(&mut application, LOADS[0], WARM_UP)?;
+        applications.push(application);
+    }
     let measure = |load: Load, at: usize| {
         let machines = applications[at].machines.clone();
         let turn = || take_turn(&mut applications[at], load, options.duration);
         let (turn, round_trip_ms) = with_right_delay(&*machines, turn)?;
+        let (library, subject) = &subjects[at];
+        let busy_timeout_s = if subject.has_busy_timeout() { 5 } else { 0 };
+        let figures = turn.csv(round_trip_ms);
         let line = format!(
-            "\"{}\",{},{},{}\n",
-            load.label,
-            ["dq", "dq with both settings", "C dqlite", "C dqlite"][at],
-            if subjects[at].has_busy_timeout() {
-                5
-            } else {
-                0
-            },
-            turn.csv(round_trip_ms)
+            "\"{}\",\"{library}\",{busy_timeout_s},{figures}\n",
+            load.label
         );
         eprint!("{line}");
-        csv += &line;
+        *csv += &line;
         io::Result::Ok(turn)
     };
-    let rounds = options.rounds;
-    let results = rounds.run_loads(&LOADS, |_| 0..subjects.len(), measure)?;
-    let mut text = format!(
-        "Transactions per second, with p50 / p99 in milliseconds. Medians of {rounds} of {} s.\n\n",
-        options.duration.as_secs_f64()
-    );
-    text += &results::head(&programs.c_version, "writes", "Busy errors per write");
+    let results = (options.rounds).run_loads(&LOADS, |_| 0..subjects.len(), measure)?;
     let busy = |turns: &[Turn]| format!("{:.2}", median_of(turns, |it| it.errors_per_operation));
-    for (load, turns) in LOADS.iter().zip(&results) {
-        for (dq, settings) in turns.iter().zip(["defaults", "both settings"]) {
+    let mut rows = String::new();
+    for ((settings, _), at) in comparison.clusters.iter().zip(2..) {
+        for (load, turns) in LOADS.iter().zip(&results) {
             let label = format!("{}: {settings}", load.label);
-            text += &results::row(&label, faster(&turns[2], &turns[3]), dq, busy);
+            rows += &results::row(&label, faster(&turns[0], &turns[1]), &turns[at], busy);
         }
     }
-    Ok((text, csv))
+    Ok(rows)
 }
 
 fn take_turn(application: &mut Application, load: Load, duration: Duration) -> io::Result<Turn> {

@@ -5,6 +5,9 @@ use std::io;
 /// The fraction by which a measured round trip may differ from the wanted one.
 const TOLERANCE: f64 = 0.1;
 
+/// The same below a millisecond. Forwarding alone varies by over 0.1 ms, depending on which CPUs the threads are on.
+const SHORT_TOLERANCE: f64 = 0.5;
+
 /// How often a turn is tried before the benchmark fails.
 const ATTEMPTS: usize = 5;
 
@@ -25,7 +28,12 @@ pub(crate) fn with_right_delay<T>(
     mut turn: impl FnMut() -> io::Result<T>,
 ) -> io::Result<(T, f64)> {
     let wanted = network.wanted_us();
-    let is_right = |measured: f64| (measured - wanted).abs() <= wanted * TOLERANCE;
+    let tolerance = if wanted < 1000.0 {
+        SHORT_TOLERANCE
+    } else {
+        TOLERANCE
+    };
+    let is_right = |measured: f64| (measured - wanted).abs() <= wanted * tolerance;
     for _ in 0..ATTEMPTS {
         let mut measured = network.round_trip_us()?;
         if is_right(measured) {

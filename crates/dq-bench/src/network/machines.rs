@@ -74,11 +74,18 @@ impl Delayed for Machines {
         self.wanted_us
     }
 
-    /// Forwarding and timers add time of their own, so this measures that, and delays by so much less.
+    /// Forwarding and timers add time of their own, so this measures that, and delays by so much less. That time depends on the
+    /// delay if it is short, so the corrections are repeated, and damped.
     fn calibrate(&self) -> io::Result<()> {
-        self.delay(self.wanted_us);
-        let excess = self.round_trip_us()? - self.wanted_us;
-        self.delay(self.wanted_us - excess);
+        let mut delay_us = self.wanted_us;
+        for _ in 0..10 {
+            self.delay(delay_us);
+            let excess = self.round_trip_us()? - self.wanted_us;
+            if excess.abs() <= 0.03 * self.wanted_us {
+                break;
+            }
+            delay_us = (delay_us - 0.6 * excess).max(0.0);
+        }
         Ok(())
     }
 

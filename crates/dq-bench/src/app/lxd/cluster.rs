@@ -75,8 +75,8 @@ impl Lxd {
     ) -> io::Result<Lxd> {
         let mut lxd = Lxd {
             daemons: Vec::new(),
+            syncs: SyncCounter::new(&machines)?,
             machines,
-            syncs: SyncCounter::new()?,
             dir: tempfile::Builder::new().prefix("lxd").tempdir_in(MEMORY)?,
         };
         for at in 0..3 {

@@ -13,9 +13,9 @@ use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use super::delays::{DELAY_US, SlowSync};
+use super::delays::SlowSync;
 use super::results::{self, Tally, Turn};
-use super::{BOTH_SETTINGS, LEASE, Options, QUORUM, WARM_UP};
+use super::{COMPARISONS, Comparison, Options, WARM_UP};
 use crate::network::delay_check::with_right_delay;
 use crate::network::machines::Machines;
 use crate::{failover, in_parallel};
@@ -32,16 +32,38 @@ pub(super) fn compare(
     dq: &Path,
     slow_sync: &SlowSync,
 ) -> io::Result<(String, String)> {
-    let (version, c_version) = (cluster::version()?, failover::installed_c_version()?);
+    let mut text = format!(
+        "Calls to LXD {} per second, with p50 / p99 in milliseconds. Medians of {} of {} s, and the total of failed calls.\n\n",
+        cluster::version()?,
+        options.rounds,
+        options.duration.as_secs_f64()
+    );
+    text += &results::head(&failover::installed_c_version()?, "calls", "Failed calls");
+    let mut csv = "load,library,per_s,p50_ms,p99_ms,leader_percent,\
+                   failed_per_call,syncs_per_call_and_member,round_trip_ms\n"
+        .to_owned();
+    eprint!("{csv}");
+    for comparison in COMPARISONS {
+        text += &rows(options, dq, slow_sync, comparison, &mut csv)?;
+    }
+    Ok((text, csv))
+}
+
+/// Returns the rows of one comparison, and adds its rounds to `csv`.
+fn rows(
+    options: &Options,
+    dq: &Path,
+    slow_sync: &SlowSync,
+    comparison: Comparison,
+    csv: &mut String,
+) -> io::Result<String> {
     let library = |dir, settings| Library { dir, settings };
-    let subjects = [
-        ("dq", library(Some(dq), &[LEASE])),
-        ("dq with both settings", library(Some(dq), BOTH_SETTINGS)),
-        ("dq with quorum reads", library(Some(dq), &[QUORUM])),
-        ("C dqlite", library(None, &[])),
-    ];
+    let mut subjects = vec![("C dqlite".to_owned(), library(None, &[]))];
+    for (label, settings) in comparison.clusters {
+        subjects.push((format!("dq: {label}"), library(Some(dq), settings)));
+    }
     // One by one, so that nothing disturbs their calibration.
-    let machines = subjects.iter().map(|_| Machines::new(DELAY_US));
+    let machines = subjects.iter().map(|_| Machines::new(comparison.delay_us));
     let machines = machines.collect::<io::Result<Vec<_>>>()?;
     let clusters = in_parallel(subjects.iter().zip(machines), |(subject, machines)| {
         let lxd = Lxd::start(subject.1, slow_sync, machines)?;
@@ -50,38 +72,26 @@ pub(super) fn compare(
         Ok(lxd)
     })?;
 
-    let mut csv = "load,library,per_s,p50_ms,p99_ms,leader_percent,\
-                   failed_per_call,syncs_per_call_and_member,round_trip_ms\n"
-        .to_owned();
-    eprint!("{csv}");
     let measure = |load: Load, at: usize| {
         let turn = || take_turn(&clusters[at], load, options.duration);
         let (turn, round_trip_ms) = with_right_delay(&clusters[at].machines, turn)?;
         let figures = turn.csv(round_trip_ms);
-        let line = format!("\"{}\",{},{figures}\n", load.label, subjects[at].0);
+        let line = format!("\"{}\",\"{}\",{figures}\n", load.label, subjects[at].0);
         eprint!("{line}");
-        csv += &line;
+        *csv += &line;
         io::Result::Ok(turn)
     };
-    let rounds = options.rounds;
-    let results = rounds.run_loads(&LOADS, |_| 0..subjects.len(), measure)?;
+    let results = (options.rounds).run_loads(&LOADS, |_| 0..subjects.len(), measure)?;
 
-    let mut text = format!(
-        "Calls to LXD {version} per second, with p50 / p99 in milliseconds. Medians of {rounds} of {} s, and the total of failed calls.\n\n",
-        options.duration.as_secs_f64()
-    );
-    text += &results::head(&c_version, "calls", "Failed calls");
     let failed = |turns: &[Turn]| turns.iter().map(|it| it.errors).sum::<usize>().to_string();
-    for (load, turns) in LOADS.iter().zip(&results) {
-        for (dq, settings) in turns
-            .iter()
-            .zip(["lease reads", "both settings", "quorum reads"])
-        {
+    let mut rows = String::new();
+    for ((settings, _), at) in comparison.clusters.iter().zip(1..) {
+        for (load, turns) in LOADS.iter().zip(&results) {
             let label = format!("{}: {settings}", load.label);
-            text += &results::row(&label, &turns[3], dq, failed);
+            rows += &results::row(&label, &turns[0], &turns[at], failed);
         }
     }
-    Ok((text, csv))
+    Ok(rows)
 }
 
 fn take_turn(lxd: &Lxd, load: Load, duration: Duration) -> io::Result<Turn> {
