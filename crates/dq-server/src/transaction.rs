@@ -11,7 +11,7 @@
 //!    └───── ROLLBACK, COMMIT or BEGIN ────── RolledBack ◀───────────┘
 //! ```
 //!
-//! A response waits only for what it [tells about](Disclosure). Every row, count and error needs a confirmation of the leader that began after
+//! A response needs a confirmation of the leader only if it [tells about](Disclosure) the data. Every row, count and error needs one that began after
 //! its statement arrived, or belongs to a snapshot that has one. The statements around them tell nothing, so a transaction is confirmed once.
 //!
 //! A transaction is *stale* if it reads a version that is no longer the head, so that SQLite would refuse its writes. Two
@@ -61,13 +61,11 @@ pub(crate) enum Disclosure {
     /// No statement has run. Such a request can only be a probe for the leader, so it waits like any other.
     #[default]
     Nothing,
-    /// A transaction without the write lock has ended, or has used a savepoint. Any leader would say the same.
+    /// A transaction without the write lock has ended or used a savepoint, which any leader would say. Or a statement has been
+    /// prepared, which promises nothing about the latest schema, since SQLite prepares against the one that it has cached.
     Control,
     /// A transaction has begun without the write lock. Any leader would say that too.
     Beginning,
-    /// A statement has been prepared. That can reveal a table which is not committed yet, but promises nothing about the latest
-    /// schema, since SQLite prepares against the one that it has cached.
-    Schema,
     /// Only that a transaction has taken the write lock or has changed rows, with their count and the last row id.
     Progress,
     /// Anything else: rows, an error, a count of zero, or the end of a transaction that has had the write lock.
@@ -77,7 +75,6 @@ pub(crate) enum Disclosure {
 /// What the rules for responses have to know about the node.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Circumstances {
-    pub(crate) refresh: bool,
     pub(crate) early_results: bool,
     /// A majority has answered this leader within the last two heartbeats.
     pub(crate) hears_majority: bool,
@@ -168,18 +165,20 @@ impl Transaction {
             && self.is_writing()
             && !has_published
             && self.last.disclosure == Disclosure::Progress;
-        // Without the refresh, a retry after code 517 reads the head on any connection, and waits for it there. With it, another
-        // connection would begin on the same stale version, unless the ROLLBACK has waited.
-        let (needs_version, needs_leader) = match self.last.disclosure {
-            _ if tells_nothing => (false, false),
-            Disclosure::Control => (node.refresh, false),
+        let needs_leader = match self.last.disclosure {
+            _ if tells_nothing => false,
+            Disclosure::Control => false,
             // `database/sql` repeats a BEGIN that fails, but not a query. So a leader that is probably cut off has to fail here.
-            Disclosure::Beginning => (node.refresh, !node.hears_majority),
-            Disclosure::Schema => (true, false),
-            Disclosure::Nothing | Disclosure::Progress | Disclosure::Data => (!is_early, true),
+            Disclosure::Beginning => !node.hears_majority,
+            Disclosure::Nothing | Disclosure::Progress | Disclosure::Data => true,
         };
         Wait {
-            version: if needs_version { self.seen } else { 0 },
+            // Even a ROLLBACK waits for this. After code 517, its program expects to find the other write on any connection.
+            version: if tells_nothing || is_early {
+                0
+            } else {
+                self.seen
+            },
             // Applying the request's own entry confirms the leader too.
             confirmation: needs_leader && !has_published && !self.is_proven,
             is_early,
@@ -199,7 +198,7 @@ impl Transaction {
     }
 
     /// Refuses a write that does not get the lock, and returns its code. A stale transaction is told to start over rather than
-    /// try the statement again. The session then depends on the head, or the retry would read the same stale version.
+    /// try the statement again. Its ROLLBACK waits for the head, or the retry would read the same stale version.
     pub(crate) fn refuse_write(&mut self, head: u64) -> u64 {
         if !self.is_stale {
             return BUSY;
@@ -300,8 +299,8 @@ impl Report {
         self.pinned = self.pinned.max(version);
     }
 
-    /// Records that a statement wants to write. Even if it is refused, a stale transaction then depends on the head, so that the
-    /// client's next attempt reads that.
+    /// Records that a statement wants to write. Even if it is refused, a stale transaction then depends on the head, so that its
+    /// ROLLBACK waits until the client's next attempt can read that.
     pub(crate) fn wants_to_write(&mut self, is_stale: bool, head: u64) {
         self.has_conflicted = is_stale;
         if is_stale {

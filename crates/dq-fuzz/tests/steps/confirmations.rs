@@ -120,8 +120,13 @@ fn confirmation_overlaps_the_wait_for_a_commit() {
 }
 
 #[test]
-fn rollback_after_a_conflict_waits_for_the_winner_only_with_the_refresh() {
-    for refresh_transactions in [false, true] {
+fn every_connection_finds_the_winner_once_the_loser_has_ended_its_transaction() {
+    for (refresh_transactions, end) in [
+        (false, "ROLLBACK"),
+        (false, "COMMIT"),
+        (false, "ROLLBACK; BEGIN"),
+        (true, "ROLLBACK"),
+    ] {
         let mut harness = Harness::start(Setup {
             refresh_transactions,
             ..Setup::of(0, true)
@@ -134,18 +139,15 @@ fn rollback_after_a_conflict_waits_for_the_winner_only_with_the_refresh() {
         harness.exec(winner, INSERT);
         harness.exec(loser, INSERT);
         assert_eq!(harness.results(loser).last(), Some(&(FAILURE, 517)));
-        harness.exec(loser, "ROLLBACK");
-        assert_eq!(harness.responses(loser).is_empty(), refresh_transactions);
-        if refresh_transactions {
-            harness.settle();
-            assert_eq!(harness.responses(loser), [RESULT]);
-        }
+        harness.exec(loser, end);
+        assert!(harness.responses(loser).is_empty(), "{end}");
+        harness.settle();
+        assert_eq!(harness.responses(loser), [RESULT]);
 
-        // Either way, a retry on another connection reads the winner's row. This query fails without it.
-        harness.exec(other, "BEGIN");
+        // This query fails without the winner's row.
         let read = query("SELECT json(iif(count(*) = 1, 1, 'stale')) FROM t");
         harness.send(other, &read);
-        harness.settle();
-        assert_eq!(harness.responses(other), [RESULT, ROWS]);
+        harness.turn();
+        assert_eq!(harness.responses(other), [ROWS]);
     }
 }

@@ -2,7 +2,7 @@
 
 use dq_wire::codes::wire::{ABORT_ROLLBACK, ERROR, IOERR, NOMEM};
 
-use super::Disclosure::{Beginning, Control, Data, Nothing, Progress, Schema};
+use super::Disclosure::{Beginning, Control, Data, Nothing, Progress};
 use super::*;
 
 const COMMITTED: u64 = 10;
@@ -13,7 +13,6 @@ const WRITING: Stage = Stage::Writing { is_explicit: true };
 const RETURNING: Stage = Stage::Writing { is_explicit: false };
 
 const DEFAULTS: Circumstances = Circumstances {
-    refresh: false,
     early_results: false,
     hears_majority: true,
 };
@@ -127,7 +126,7 @@ fn retry_reads_the_head_until_a_write_has_succeeded() {
 
 #[test]
 fn stale_transaction_waits_for_the_lock_only_if_it_can_be_refreshed() {
-    // Whether its write is refused at once; the code if it gets no lock, and what its session then depends on.
+    // Whether its write is refused at once; the code if it gets no lock, and what its ROLLBACK then waits for.
     for (stage, version, cannot_write, code, waits_for) in [
         (Stage::None, 0, false, BUSY, 0),
         (Stage::Begun, 0, false, BUSY, 0),
@@ -199,30 +198,23 @@ fn response_waits_for_what_it_tells() {
 
 #[test]
 fn response_that_tells_nothing_about_the_data_needs_no_confirmation() {
-    let refresh = Circumstances {
-        refresh: true,
-        ..DEFAULTS
-    };
     let cut_off = Circumstances {
         hears_majority: false,
         ..DEFAULTS
     };
-    // What a request's statements tell, and what its response waits for.
-    for (told, stage, node, version, confirmation) in [
-        (&[Beginning][..], Stage::Begun, DEFAULTS, 0, false),
-        (&[Beginning], Stage::Begun, cut_off, 0, true),
-        (&[Beginning], Stage::Begun, refresh, HEAD, false),
-        (&[Control], Stage::None, DEFAULTS, 0, false),
-        (&[Control], Stage::None, cut_off, 0, false),
-        (&[Control], Stage::None, refresh, HEAD, false),
-        (&[Control, Beginning], Stage::Begun, cut_off, 0, true),
-        (&[Beginning, Control], Stage::None, cut_off, 0, true),
-        (&[Schema], Stage::None, DEFAULTS, HEAD, false),
-        (&[Schema], WRITING, EARLY_RESULTS, HEAD, false),
-        (&[Control, Data], Stage::None, DEFAULTS, HEAD, true),
-        (&[Data, Beginning], Stage::Begun, DEFAULTS, HEAD, true),
-        (&[Beginning, Progress], WRITING, DEFAULTS, HEAD, true),
-        (&[], Stage::None, DEFAULTS, HEAD, true),
+    // What a request's statements tell, and whether its response waits for a confirmation.
+    for (told, stage, node, confirmation) in [
+        (&[Beginning][..], Stage::Begun, DEFAULTS, false),
+        (&[Beginning], Stage::Begun, cut_off, true),
+        (&[Control], Stage::None, DEFAULTS, false),
+        (&[Control], Stage::None, cut_off, false),
+        (&[Control], WRITING, EARLY_RESULTS, false),
+        (&[Control, Beginning], Stage::Begun, cut_off, true),
+        (&[Beginning, Control], Stage::None, cut_off, true),
+        (&[Control, Data], Stage::None, DEFAULTS, true),
+        (&[Data, Beginning], Stage::Begun, DEFAULTS, true),
+        (&[Beginning, Progress], WRITING, DEFAULTS, true),
+        (&[], Stage::None, DEFAULTS, true),
     ] {
         let mut transaction = Transaction::default();
         run(&mut transaction, stage, |report| {
@@ -230,7 +222,7 @@ fn response_that_tells_nothing_about_the_data_needs_no_confirmation() {
             told.iter().for_each(|it| report.disclose(*it));
         });
         let expected = Wait {
-            version,
+            version: HEAD,
             confirmation,
             is_early: false,
         };

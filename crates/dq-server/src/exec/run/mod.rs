@@ -113,7 +113,7 @@ impl Run<'_> {
         if !want_tail && !sql::is_blank(sql.rest(prepared.tail)) {
             return Outcome::failed(1, "nonempty statement tail");
         }
-        self.report.disclose(Disclosure::Schema);
+        self.report.disclose(Disclosure::Control);
         let params = stmt.param_count() as u64;
         let id = handle.insert(Prepared::new(stmt));
         Outcome::Prepared {

@@ -311,7 +311,6 @@ impl Replica {
         request.sent_rows |= !last;
         let (transaction, has_published) = (&session.transaction, request.published > 0);
         let circumstances = Circumstances {
-            refresh: self.settings.refresh_transactions,
             early_results: self.settings.early_results,
             hears_majority: self.raft.driver.hears_majority(self.now),
         };
