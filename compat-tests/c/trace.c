@@ -277,13 +277,19 @@ static void use_server(struct watched *w)
 	dqlite_server_set_auto_join(w->server, nullptr, 0);
 }
 
-static void endings_wait_for_the_call_in_progress(void)
+static void only_stop_and_destroy_wait_for_the_call_in_progress(void)
 {
 	for (size_t i = 0; i < sizeof endings / sizeof *endings; i++) {
+		bool waits = endings[i] == stop || endings[i] == destroy;
 		struct watched w = {.action = use_server};
 		start_held(&w);
-		w.is_held = false;
+		/* A callback that stays held is like one that needs a lock of the caller's. */
+		w.is_held = !waits;
 		endings[i](&w);
+		if (!waits) {
+			w.is_held = false;
+			WAIT_FOR(w.returns == 1);
+		}
 		check_ended(&w, endings[i]);
 	}
 }
@@ -395,7 +401,7 @@ int main(int argc, char **argv)
 	servers_that_do_not_run_report_nothing();
 	indexes_follow_the_writes();
 	a_blocked_callback_does_not_delay_the_node();
-	endings_wait_for_the_call_in_progress();
+	only_stop_and_destroy_wait_for_the_call_in_progress();
 	a_callback_may_end_itself();
 	a_callback_cannot_outlive_its_server();
 	forks_are_harmless();

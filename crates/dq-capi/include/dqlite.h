@@ -315,9 +315,9 @@ typedef void (*dqlite_trace_cb)(void *data, const struct dqlite_trace *trace);
  * callback that falls behind gets only the newest of the states that differ in nothing but their
  * indexes, and at most the last 1024 states. It may call this library, even to destroy the server.
  *
- * This function, dqlite_server_stop and dqlite_server_destroy drop the states that are waiting, and
- * wait for a call in progress unless they are called from it. The data can then be freed. A stopped
- * server keeps its callback for the next start.
+ * This function, dqlite_server_stop and dqlite_server_destroy drop the states that are waiting. Only
+ * the last two wait for a call in progress, unless they are called from it, so free the data after
+ * one of those. A stopped server keeps its callback for the next start.
  */
 DQLITE_API DQLITE_EXPERIMENTAL void dqlite_server_register_trace_callback(dqlite_server *server,
 									  dqlite_trace_cb cb,

@@ -110,11 +110,10 @@ struct State {
     node: Option<Meter>,
     /// The server is being destroyed, and a call in progress cannot register another callback.
     is_closed: bool,
-    /// Counts the changes of the fields above. Each change makes earlier states and calls outdated.
+    /// Counts the changes of the fields above. Each change makes earlier states outdated.
     generation: u64,
     backlog: Backlog,
-    /// The generation of the call in progress.
-    calling: Option<u64>,
+    is_calling: bool,
     thread: Option<ThreadId>,
 }
 
@@ -140,11 +139,13 @@ impl Tracer {
         self.change(|state| state.is_closed = true);
     }
 
-    /// Waits for a call that began before the last change, unless this thread is making it.
-    pub(crate) fn wait_for_outdated_call(&self) {
+    /// Waits for the call in progress if the server has stopped or is being destroyed, unless this thread is making it.
+    ///
+    /// Removing a callback does not wait, as in C dqlite, so the caller may hold a lock that the callback takes.
+    pub(crate) fn wait_for_last_call(&self) {
         let mut state = lock(&self.state);
-        let current = state.generation;
-        while state.calling.is_some_and(|began| began < current)
+        while state.is_calling
+            && (state.node.is_none() || state.is_closed)
             && state.thread != Some(thread::current().id())
         {
             state = self.wait(state);
@@ -188,7 +189,7 @@ impl Tracer {
                 state = self.wait(state);
                 continue;
             };
-            state.calling = Some(state.generation);
+            state.is_calling = true;
             drop(state);
             // SAFETY: the header says that the callback and its data stay valid until this call has been waited for.
             unsafe { (callback.function)(callback.data, &trace) };
@@ -197,7 +198,7 @@ impl Tracer {
                 return;
             }
             state = lock(&self.state);
-            state.calling = None;
+            state.is_calling = false;
             self.changed.notify_all();
         }
         state.thread = None;

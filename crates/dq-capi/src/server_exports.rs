@@ -65,7 +65,7 @@ pub unsafe extern "C" fn dqlite_server_destroy(server: *mut DqliteServer) {
     };
     // The callback may be using the server.
     tracer.close();
-    tracer.wait_for_outdated_call();
+    tracer.wait_for_last_call();
     // SAFETY: it came from dqlite_server_create and is not used again.
     let server = unsafe { Box::from_raw(server) };
     let _ = catch_unwind(AssertUnwindSafe(|| {
@@ -199,8 +199,8 @@ unsafe fn call(
         let done = done.ok_or_else(|| {
             misuse("reentrant call: this thread is already in a call on the server")
         })?;
-        // After a stop, or a change of the callback, the application may free the callback's data.
-        server.tracer.wait_for_outdated_call();
+        // After a stop, the application may free the callback's data.
+        server.tracer.wait_for_last_call();
         done
     })
 }
