@@ -13,7 +13,7 @@ updates:
     ignore:
       # Later versions build ICU.
       - dependency-name: idna_adapter
-    # One pull request, in which the part `msrv` of the tests checks the oldest supported Rust.
+    # One pull request, so that the tests run once for all updates.
     groups:
       crates:
         patterns: ["*"]

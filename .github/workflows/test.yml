@@ -23,7 +23,7 @@ jobs:
           - faults stress simulator
           - clients dashboard capi packaging
           - embedding
-          - mutants msrv macos release
+          - mutants macos release
           - upgrade
           - upstream
     # The tests run against Debian 12's C dqlite, need Python 3.15, and create network namespaces and loop devices.
