@@ -24,8 +24,12 @@ const CALLED: [(&str, &str); 7] = [
     ("scripts/rust-drivers", "scripts/test"),
 ];
 
-/// The commands that run the tests which CI leaves out.
-const BY_HAND: [&str; 2] = ["scripts/soak 60", "scripts/test containers"];
+/// The commands that run tests which CI leaves out.
+const BY_HAND: [&str; 3] = [
+    "scripts/soak 60",
+    "scripts/test changed",
+    "scripts/test containers",
+];
 
 fn all() -> BTreeSet<String> {
     manual().iter().flat_map(|text| commands(text)).collect()
