@@ -294,6 +294,26 @@ static void only_stop_and_destroy_wait_for_the_call_in_progress(void)
 	}
 }
 
+static void *stop_in_thread(void *w)
+{
+	stop(w);
+	return nullptr;
+}
+
+static void removal_does_not_wait_while_another_thread_stops_the_server(void)
+{
+	struct watched w = {};
+	start_held(&w);
+	pthread_t stopper;
+	CHECK(pthread_create(&stopper, nullptr, stop_in_thread, &w) == 0);
+	/* This is refused while the server runs. */
+	WAIT_FOR(dqlite_server_set_auto_bootstrap(w.server, true) == 0);
+	remove_callback(&w);
+	w.is_held = false;
+	CHECK(pthread_join(stopper, nullptr) == 0);
+	check_ended(&w, stop);
+}
+
 static void a_callback_may_end_itself(void)
 {
 	for (size_t i = 0; i < sizeof endings / sizeof *endings; i++) {
@@ -402,6 +422,7 @@ int main(int argc, char **argv)
 	indexes_follow_the_writes();
 	a_blocked_callback_does_not_delay_the_node();
 	only_stop_and_destroy_wait_for_the_call_in_progress();
+	removal_does_not_wait_while_another_thread_stops_the_server();
 	a_callback_may_end_itself();
 	a_callback_cannot_outlive_its_server();
 	forks_are_harmless();

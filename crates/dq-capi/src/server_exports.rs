@@ -96,12 +96,41 @@ functions! {
         let function = function.ok_or_else(|| misuse("the connect function is NULL"))?;
         object.set_connect(function, arg)
     };
+}
 
-    /// Starts a server.
-    fn dqlite_server_start() = ServerObject::start;
+/// Starts a server.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn dqlite_server_start(server: *mut DqliteServer) -> c_int {
+    // SAFETY: a server.
+    unsafe { start_or_stop(server, ServerObject::start) }
+}
 
-    /// Stops a server.
-    fn dqlite_server_stop() = ServerObject::stop;
+/// Stops a server.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn dqlite_server_stop(server: *mut DqliteServer) -> c_int {
+    // SAFETY: a server.
+    unsafe { start_or_stop(server, ServerObject::stop) }
+}
+
+/// Like [`call`], and then waits for the trace callback unless the server runs, since the application may free the callback's data.
+///
+/// # Safety
+/// As for [`call`].
+unsafe fn start_or_stop(
+    server: *mut DqliteServer,
+    method: fn(&mut ServerObject) -> Result<()>,
+) -> c_int {
+    let mut tracer = None;
+    let run = |object: &mut ServerObject| {
+        tracer = Some(Arc::clone(object.tracer()));
+        method(object)
+    };
+    // SAFETY: guaranteed by the caller.
+    let code = unsafe { call(server, run) };
+    if let Some(tracer) = tracer {
+        tracer.wait_for_last_call();
+    }
+    code
 }
 
 /// Adds addresses of servers through which this one joins.
@@ -196,12 +225,11 @@ unsafe fn call(
             }
             done
         });
-        let done = done.ok_or_else(|| {
-            misuse("reentrant call: this thread is already in a call on the server")
-        })?;
-        // After a stop, the application may free the callback's data.
-        server.tracer.wait_for_last_call();
-        done
+        done.unwrap_or_else(|| {
+            Err(misuse(
+                "reentrant call: this thread is already in a call on the server",
+            ))
+        })
     })
 }
 
