@@ -113,7 +113,7 @@ pub struct Plan {
     pub receipt_clients: usize,
     /// Number of clients whose transactions read before they write, and act on what they are told.
     pub transaction_clients: usize,
-    /// Number of clients that keep asking whether a list has changed. Each comes with an impatient writer.
+    /// Number of clients that keep asking for a token that others have seen. Each comes with an impatient writer.
     pub polling_clients: usize,
     /// Run in-process reads on the nodes.
     pub program_reads: bool,
@@ -468,10 +468,12 @@ impl Plan {
         self.mode = ReadMode::Quorum;
         self.polling_clients = 6;
         self.think = 10 * MS;
-        self.faults = vec![Fault::Isolate, Fault::Pause];
+        self.bursts = (MS, MS);
+        self.faults = vec![Fault::Isolate];
         self.first_fault = SECOND;
-        self.chaos = 6000 * MS;
-        self.fault_interval = 1000 * MS;
+        self.chaos = 3000 * MS;
+        // A second fault would leave no majority to replace the leader.
+        self.fault_interval = 10 * SECOND;
     }
 
     /// Returns a plan in which followers read under leases all the time, among any faults that leave clocks and disks truthful.

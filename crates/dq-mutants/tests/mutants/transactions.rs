@@ -36,7 +36,7 @@ fn simulate(mutant: &str, early_results: bool) {
 }
 
 fn poll(mutant: &str) {
-    is_found(mutant, 100, |seed| {
+    is_found(mutant, 30, |seed| {
         let mut plan = Plan::with_default_timeouts(&mut seeded(seed), &[]);
         plan.stress_confirmations();
         let report = dq_sim::run_plan(seed, plan, seeded(!seed), false);

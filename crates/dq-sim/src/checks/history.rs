@@ -177,6 +177,11 @@ impl History {
         });
     }
 
+    /// Returns the last token that the latest read of a list has found.
+    pub(crate) fn last_token_read(&self, list: i64) -> Option<i64> {
+        self.reads.get(&list)?.last()?.values.last().copied()
+    }
+
     /// Records the start of a register operation, and returns its index in the register's history.
     pub(crate) fn register_began(&mut self, key: i64, op: RegisterOp) -> usize {
         let ops = self.registers.entry(key).or_default();

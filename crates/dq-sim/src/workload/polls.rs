@@ -1,26 +1,29 @@
-//! Clients that keep asking whether a list is unchanged, and get their answer as rows, as an error, or as a script's success.
+//! Clients that keep asking for a token that another client has already seen, and would learn of its absence from rows, from an
+//! error, or from a script's success.
 //!
-//! Each "yes" counts as a read of that list. A client that is never held back stays with a leader that has been replaced.
-
-use dq_wire::Value;
+//! These clients send no write, so one that is never held back stays with a leader that has been replaced.
 
 use crate::client::{Client, Failure};
-use crate::workload::{READ_LIST, check_failure, read_list};
+use crate::plan::SECOND;
+use crate::workload::{READ_LIST, check_failure};
 
-/// How a response says that the list still has a given length.
+/// How a response says that the token is missing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Sign {
     Row,
     Error,
-    /// EXEC fails if a statement yields a row. The query stands between statements that need no confirmation themselves.
+    /// EXEC fails if a statement yields a row. The query follows a COMMIT that needs no confirmation itself.
     Success,
 }
 
-/// See the [module documentation](self).
-pub(crate) async fn run(client: Client, think: u64) {
+/// The position of a token in a list, or 0. Those are its two parameters.
+const POSITION: &str = "(SELECT instr(v || ',', ',' || ? || ',') FROM lists WHERE k = ?)";
+
+/// See the [module documentation](self). `number` picks the sign.
+pub(crate) async fn run(client: Client, number: usize, think: u64) {
+    let sign = [Sign::Row, Sign::Error, Sign::Success][number % 3];
     while client.should_continue() && client.ready().await {
-        let sign = [Sign::Row, Sign::Error, Sign::Success][client.below(3) as usize];
-        if let Err(failure) = poll_until_changed(&client, sign, think).await {
+        if let Err(failure) = poll(&client, sign).await {
             check_failure(&client, "a poll", &failure);
             client.close();
         }
@@ -28,50 +31,43 @@ pub(crate) async fn run(client: Client, think: u64) {
     }
 }
 
-async fn poll_until_changed(client: &Client, sign: Sign, think: u64) -> Result<(), Failure> {
+async fn poll(client: &Client, sign: Sign) -> Result<(), Failure> {
     let list = client.below(3) as i64;
-    let mut began = client.tick();
     if sign == Sign::Success {
         client.exec("BEGIN", &[]).await?;
+        client.query(READ_LIST, &[list]).await?;
     }
-    let rows = client.query(READ_LIST, &[list]).await?;
-    let length = match rows.first().and_then(|row| row.first()) {
-        Some(Value::Text(text)) => text.len() as i64,
-        _ => 0,
+    // Long enough for the leader to be replaced.
+    client.sleep(client.below(2 * SECOND)).await;
+    let Some(token) = client.history(|h| h.last_token_read(list)) else {
+        client.close();
+        return Ok(());
     };
-    loop {
-        read_list(client, list, began, &rows);
-        client.think(think).await;
-        began = client.tick();
-        if !client.should_continue() || !is_unchanged(client, sign, &[list, length]).await? {
-            return Ok(());
-        }
-        client.count(match sign {
-            Sign::Row => "poll-row",
-            Sign::Error => "poll-error",
-            Sign::Success => "poll-success",
-        });
-    }
-}
-
-/// `values` are the list and its length.
-async fn is_unchanged(client: &Client, sign: Sign, values: &[i64]) -> Result<bool, Failure> {
+    let values = [token, list];
     let has_failed = |result: Result<(), Failure>| match result {
         Err(Failure::Refused(1, _)) => Ok(true),
         other => other.map(|()| false),
     };
-    match sign {
+    let (event, is_missing) = match sign {
         Sign::Row => {
-            let sql = "SELECT 1 FROM lists WHERE k = ? AND length(v) = ?";
-            Ok(!client.query(sql, values).await?.is_empty())
+            let sql = format!("SELECT 1 WHERE {POSITION} = 0");
+            ("poll-row", !client.query(&sql, &values).await?.is_empty())
         }
         Sign::Error => {
-            let sql = "SELECT json('[' || k) FROM lists WHERE k = ? AND length(v) = ?";
-            has_failed(client.query(sql, values).await.map(drop))
+            let sql = format!("SELECT json(iif({POSITION} = 0, 'invalid', 1))");
+            let result = client.query(&sql, &values).await;
+            ("poll-error", has_failed(result.map(drop))?)
         }
         Sign::Success => {
-            let sql = "COMMIT; SELECT 1 FROM lists WHERE k = ? AND length(v) <> ?; BEGIN";
-            Ok(!has_failed(client.exec(sql, values).await.map(drop))?)
+            let sql = format!("COMMIT; SELECT 1 WHERE {POSITION} > 0");
+            let result = client.exec(&sql, &values).await;
+            ("poll-success", !has_failed(result.map(drop))?)
         }
+    };
+    client.count(event);
+    client.progress();
+    if is_missing {
+        client.report_violation(format!("{event}: list {list} has lost token {token}"));
     }
+    Ok(())
 }

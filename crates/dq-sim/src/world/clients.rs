@@ -94,8 +94,8 @@ impl World {
         for _ in 0..self.plan.transaction_clients {
             self.spawn(MAIN, timeout, |c| transactions::run(c, think, early));
         }
-        for _ in 0..self.plan.polling_clients {
-            self.spawn(MAIN, timeout, |c| workload::polls::run(c, think));
+        for number in 0..self.plan.polling_clients {
+            self.spawn(MAIN, timeout, |c| workload::polls::run(c, number, think));
             // The other writers wait for a leader that is cut off, and would change nothing before it steps down.
             self.spawn(MAIN, 100 * MS, |c| workload::lists(c, 10 * think));
         }
