@@ -1,6 +1,8 @@
 //! Reads dq's metrics. The parser is strict, so every test that reads one also checks Prometheus's text format.
 
 use std::collections::BTreeMap;
+use std::thread;
+use std::time::Duration;
 
 use crate::assert_contains;
 use crate::http::{Response, get};
@@ -17,10 +19,19 @@ pub fn metric(address: &str, name: &str) -> u64 {
 /// Fetches all samples over HTTP.
 #[track_caller]
 pub fn scrape(address: &str) -> Samples {
+    parse(&text(address))
+}
+
+/// Fetches metrics that were collected after this call began, so that they count all that the test has done.
+#[track_caller]
+pub fn text(address: &str) -> String {
+    // The node may be collecting older values at this moment, and responds with them for 10 ms after that has ended.
+    get(address, "/metrics");
+    thread::sleep(Duration::from_millis(10));
     let Response { status, head, body } = get(address, "/metrics");
     assert_eq!(status, 200, "{head}");
     assert_contains!(head, "text/plain; version=0.0.4");
-    parse(&body)
+    body
 }
 
 /// Returns the samples in a text. Panics if it is malformed.

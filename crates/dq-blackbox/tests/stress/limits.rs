@@ -10,6 +10,7 @@ use std::thread;
 use std::time::Duration;
 
 use dq_blackbox::http::{JSON, get, post, request, send, start_with, talk};
+use dq_blackbox::metrics::metric;
 use dq_blackbox::servers::{Kind, Options, Server, free_address};
 use dq_blackbox::small_disk::SmallDisk;
 use dq_blackbox::testutil::{self, Sql, TIMEOUT, fails_with, single};
@@ -178,14 +179,6 @@ fn long_statements_are_limited_per_kind_and_address() {
 
 fn with_http(arguments: &[&str]) -> (Server, String) {
     start_with(Options::default().with(arguments))
-}
-
-#[track_caller]
-pub(crate) fn metric(http: &str, name: &str) -> u64 {
-    // The node may be collecting older values at this moment, and responds with them for 10 ms after that has ended.
-    get(http, "/metrics");
-    thread::sleep(Duration::from_millis(10));
-    dq_blackbox::metrics::metric(http, name)
 }
 
 #[test]

@@ -4,7 +4,7 @@ use dq_blackbox::http::start_with;
 use dq_blackbox::servers::{Options, Server};
 use dq_blackbox::testutil::{Sql, add_voters, cluster, pool, wait_until_current};
 
-use crate::limits::metric;
+use dq_blackbox::metrics::metric;
 
 #[test]
 fn leader_stays_while_its_only_follower_catches_up() {

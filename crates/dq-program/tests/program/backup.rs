@@ -504,7 +504,7 @@ fn options_of_one_node_do_not_decide_for_the_cluster() {
     dq_server(["status", "--wait=120", "--server", leader.address()])
         .succeeds_with("runs without --backup-to");
     assert_contains!(
-        dq_blackbox::http::get(&http, "/metrics").body,
+        dq_blackbox::metrics::text(&http),
         "dq_backup_info{",
         "keep=\"1\""
     );

@@ -8,7 +8,7 @@ use dq_blackbox::servers::{Kind, Options, Server, free_address};
 use dq_blackbox::testutil::{self, Sql, TIMEOUT, fails_with, retry, wait_for_log};
 use dq_blackbox::tls::{Authority, Files, Flaw};
 use dq_blackbox::wire::Frame;
-use dq_blackbox::{assert_contains, http, needs};
+use dq_blackbox::{assert_contains, needs};
 use dq_client::{Cluster, Config, ErrorKind, Right, Rights};
 use dq_wire::header::{PROTOCOL_V1, SCHEMA_DQ, request_type};
 use dq_wire::pages::{LockMode, Notification, PageRequest, VFS_PAGES, VersionId, message_type};
@@ -480,7 +480,7 @@ fn refusals_are_counted_and_logged_at_a_limited_rate() {
         }
     });
     assert_contains!(
-        http::get(&metrics, "/metrics").body,
+        dq_blackbox::metrics::text(&metrics),
         "\ndq_access_refusals_total 100\n"
     );
     wait_for_log(TIMEOUT, &server, NO_WRITE);

@@ -204,7 +204,7 @@ fn every_client_writes_once() {
         }
         if name == "pool" {
             assert_contains!(
-                http::get(&fixture.http, "/metrics").body,
+                dq_blackbox::metrics::text(&fixture.http),
                 "dq_resolutions_total{outcome=\"committed\"} 9\n",
                 "dq_resolutions_total{outcome=\"not_committed\"} 11\n",
                 "dq_resolutions_total{outcome=\"unknown\"} 0\n",

@@ -308,7 +308,7 @@ fn request_runs_each_query_once() {
     let undone = results(&http, "request?transaction", &body);
     assert_eq!(errors(&undone), ["integer overflow"]);
     assert_contains!(
-        get(&http, "/metrics").body,
+        dq_blackbox::metrics::text(&http),
         "dq_failures_total{code=\"1\"} 1\n",
         "dq_failures_total{code=\"9\"} 1\n"
     );
@@ -433,13 +433,13 @@ fn statement_timeout_fails_one_statement_once() {
         1
     );
     assert_contains!(
-        get(&http, "/metrics").body,
+        dq_blackbox::metrics::text(&http),
         "dq_failures_total{code=\"9\"} 1\n"
     );
     let query = self::results(&http, "request?transaction", &json!([ENDLESS]));
     assert_contains!(errors(&query)[0], "statement timeout of 1000 ms");
     assert_contains!(
-        get(&http, "/metrics").body,
+        dq_blackbox::metrics::text(&http),
         "dq_failures_total{code=\"9\"} 2\n"
     );
 }
@@ -565,7 +565,7 @@ fn level_none_catches_up_with_what_the_leader_has_answered() {
     wait_for(TIMEOUT, "the node has the data", is_current);
 
     let batches = || {
-        let samples = dq_blackbox::metrics::parse(&get(&http, "/metrics").body);
+        let samples = dq_blackbox::metrics::scrape(&http);
         samples[r#"dq_requests_total{type="query_sql"}"#]
     };
     // The first read is followed by a confirmation, and then repeated.
