@@ -75,36 +75,48 @@ fn interrupt_commits(parameters: &str) {
     }
 }
 
+/// A network that a request cuts. What it swallows never arrives, as if TCP never got round to retransmitting.
+struct Cut {
+    /// The type of the request that will cut it.
+    at: Option<u8>,
+    began: Instant,
+    /// The open connections on which the writer's requests are stuck.
+    stuck: usize,
+}
+
+impl Cut {
+    /// The cut lasts for 2 s. A client that was too slow to notice it gets another one after 4 s, and after 16 s.
+    fn swallows(&mut self, kind: u8) -> bool {
+        if self.at.take_if(|at| *at == kind).is_some() {
+            self.began = Instant::now();
+            return true;
+        }
+        let seconds = self.began.elapsed().as_secs();
+        self.stuck > 0 && matches!(seconds, 0..2 | 4..8 | 16..32)
+    }
+}
+
 #[test]
 fn request_that_stays_stuck_after_a_cut_resumes_on_a_new_connection() {
-    /// The state of the network, which a request of a given type cuts.
-    #[derive(Clone, Copy)]
-    enum Cut {
-        At(u8),
-        /// It has swallowed that request, and none since.
-        Begun,
-        Since(Instant),
-        Healed,
-    }
     for size in [1, 2] {
-        let state = Arc::new(Mutex::new(Cut::Healed));
-        let network = Arc::clone(&state);
+        let cut = Arc::new(Mutex::new(Cut {
+            at: None,
+            began: Instant::now(),
+            stuck: 0,
+        }));
+        let network = Arc::clone(&cut);
         let proxy = Proxy::start(move |link| {
             link.for_each_request(|request| {
-                let mut cut = network.lock().unwrap();
-                *cut = match *cut {
-                    Cut::At(kind) if kind == request.header.kind => Cut::Begun,
-                    Cut::Begun => Cut::Since(Instant::now()),
-                    Cut::Since(since) if since.elapsed() > Duration::from_secs(2) => Cut::Healed,
-                    other => other,
-                };
-                if matches!(*cut, Cut::At(_) | Cut::Healed) {
+                let (mut cut, kind) = (network.lock().unwrap(), request.header.kind);
+                if !cut.swallows(kind) {
                     return link.send(&request.to_bytes());
                 }
+                let stuck = usize::from(matches!(kind, message_type::LOCK | message_type::COMMIT));
+                cut.stuck += stuck;
                 drop(cut);
-                // TCP never gets round to retransmitting on this connection.
-                io::copy(&mut &link.client, &mut io::sink())?;
-                Err(io::ErrorKind::ConnectionAborted.into())
+                let closed = io::copy(&mut &link.client, &mut io::sink());
+                network.lock().unwrap().stuck -= stuck;
+                closed.and(Err(io::ErrorKind::ConnectionAborted.into()))
             })?;
             link.forward_bytes(|_| {})
         });
@@ -114,12 +126,12 @@ fn request_that_stays_stuck_after_a_cut_resumes_on_a_new_connection() {
         let mut writer = client(&cluster, 0).writer("d");
         writer.set_timeout(TIMEOUT);
 
-        *state.lock().unwrap() = Cut::At(message_type::LOCK);
+        cut.lock().unwrap().at = Some(message_type::LOCK);
         let base = writer.lock_and_pin(None, TIMEOUT).unwrap().unwrap().version;
         let (_, page) = read(&mut writer, 2).unwrap()[0];
-        *state.lock().unwrap() = Cut::At(message_type::COMMIT);
+        let missed = cut.lock().unwrap().at.replace(message_type::COMMIT);
         writer.commit(base, base.page_count, &[(3, &page)]).unwrap();
-        assert!(matches!(*state.lock().unwrap(), Cut::Healed));
+        assert_eq!((missed, cut.lock().unwrap().at), (None, None));
         assert_eq!(number(&db, "SELECT count(*) FROM b"), 1);
     }
 }
