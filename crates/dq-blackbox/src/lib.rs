@@ -33,4 +33,4 @@ pub mod tls;
 pub mod vitals;
 pub mod wire;
 
-pub use dq_raft::rng;
+pub use dq_raft::testing::rng;

@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 use std::io::Write;
 
-use dq_raft::sim_disk::SimDisk;
+use dq_raft::testing::sim_disk::SimDisk;
 use dq_raft::{SnapshotMeta, SnapshotReader};
 use dq_server::internals::node::apply;
 use dq_server::internals::snapshot;

@@ -37,4 +37,4 @@ pub mod session;
 mod shutdown;
 mod sql;
 
-pub use dq_raft::coverage;
+pub use dq_raft::testing::coverage;

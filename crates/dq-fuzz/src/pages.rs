@@ -294,7 +294,7 @@ impl Transaction {
             }
             4 => {
                 let from = if target == 1 { 100 } else { 0 };
-                let mut rng = dq_raft::rng::Rng::new(u.arbitrary::<u16>()?.into());
+                let mut rng = dq_raft::testing::rng::Rng::new(u.arbitrary::<u16>()?.into());
                 self.page(base, target)[from + 1..].fill_with(|| rng.word() as u8);
             }
             // A field of the database header.

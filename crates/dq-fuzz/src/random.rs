@@ -1,6 +1,6 @@
 //! Reproducible random inputs.
 
-use dq_raft::rng::Rng;
+use dq_raft::testing::rng::Rng;
 
 /// Returns either a fresh random input or a lightly mutated one from the corpus.
 pub fn input(seed: u64, corpus: &[Vec<u8>]) -> Vec<u8> {

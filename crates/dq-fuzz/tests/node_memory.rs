@@ -4,7 +4,8 @@
 use std::thread;
 
 use dq_fuzz::harness::{self, Harness, MEMORY_MAX, Setup};
-use dq_raft::{AppendEntries, EntryKind, HeartbeatSeq, Message, testutil};
+use dq_raft::testing::testutil;
+use dq_raft::{AppendEntries, EntryKind, HeartbeatSeq, Message};
 use dq_server::internals::exec::Outcome;
 use dq_wire::BARRIER_PAYLOAD;
 use dq_wire::header::response_type;

@@ -66,7 +66,7 @@
 //! - [`Driver`] is a deterministic, sans-I/O state machine. It has no clock, socket, file or source of randomness: the
 //!   caller passes in the time and executes the [`Effect`]s in order.
 //! - [`LogWriter`] and [`DataDir`] own the files. They use the small [`disk::Disk`] trait, which is implemented by a
-//!   real directory ([`FsDisk`]) and by an in-memory disk that can lose unsynced data (`sim_disk`, with the `test-util`
+//!   real directory ([`FsDisk`]) and by an in-memory disk that can lose unsynced data (`testing::sim_disk`, with the `test-util`
 //!   feature).
 //!
 //! # Write, sync, send, apply
@@ -112,12 +112,6 @@
 
 #![forbid(unsafe_code)]
 
-#[cfg(feature = "test-util")]
-pub mod c_node;
-#[cfg(feature = "test-util")]
-pub mod cluster;
-#[cfg(feature = "test-util")]
-pub mod coverage;
 pub mod disk;
 mod driver;
 pub mod fs;
@@ -125,11 +119,7 @@ pub mod log;
 mod membership;
 mod message;
 #[cfg(feature = "test-util")]
-pub mod rng;
-#[cfg(feature = "test-util")]
-pub mod sim_disk;
-#[cfg(feature = "test-util")]
-pub mod testutil;
+pub mod testing;
 mod translate;
 mod types;
 

@@ -206,7 +206,7 @@ mod tests {
     use raft::{Config, RawNode};
 
     use super::*;
-    use crate::testutil::configuration;
+    use crate::testing::testutil::configuration;
 
     fn any_configuration() -> impl Strategy<Value = Configuration> {
         let role = prop_oneof![Just(Role::Voter), Just(Role::Standby), Just(Role::Spare)];

@@ -408,7 +408,7 @@ mod tests {
     use dq_wire::EntryKind;
 
     use super::*;
-    use crate::testutil::{ask, entry, install, result, snapshot, timeout_now, voters};
+    use crate::testing::testutil::{ask, entry, install, result, snapshot, timeout_now, voters};
 
     #[track_caller]
     fn check(message: Message, want_seq: u32) -> raft_rpc::Message {

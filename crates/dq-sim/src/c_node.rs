@@ -6,9 +6,10 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::{Bytes, BytesMut};
-use dq_raft::c_node::{CNode, Options};
-use dq_raft::rng::Rng;
-use dq_raft::{DiskOp, LogEntry, Message, PeerId, Persist, Recovered, SnapshotMeta, testutil};
+use dq_raft::testing::c_node::{CNode, Options};
+use dq_raft::testing::rng::Rng;
+use dq_raft::testing::testutil;
+use dq_raft::{DiskOp, LogEntry, Message, PeerId, Persist, Recovered, SnapshotMeta};
 use dq_server::internals::snapshot;
 use dq_vfs::{PAGE_SIZE, Page, PageNo, Version};
 use dq_wire::EntryKind;

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use dq_raft::RaftRole;
 use dq_raft::disk::Operation;
-use dq_raft::sim_disk::{Aim, Fault as DiskFault, Loss};
+use dq_raft::testing::sim_disk::{Aim, Fault as DiskFault, Loss};
 use dq_server::internals::node::Input;
 
 use crate::client::Phase;

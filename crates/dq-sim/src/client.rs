@@ -10,7 +10,7 @@ use std::rc::Rc;
 use std::task::Poll;
 
 use bytes::{Bytes, BytesMut};
-use dq_raft::rng::Rng;
+use dq_raft::testing::rng::Rng;
 use dq_server::internals::node::Input;
 use dq_wire::{PROTOCOL_V1, ParamsBuf, Request, Value, ValueRef};
 

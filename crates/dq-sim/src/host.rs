@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use dq_raft::log::writer::WriterOptions;
-use dq_raft::sim_disk::SimDisk;
+use dq_raft::testing::sim_disk::SimDisk;
 use dq_raft::{
     Compression, DataDir, DiskError, LogReader, LogWriter, RecoverOptions, SnapshotMeta,
     SnapshotWriter,

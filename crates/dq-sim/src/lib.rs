@@ -44,7 +44,7 @@ use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
-use dq_raft::rng::Rng;
+use dq_raft::testing::rng::Rng;
 use dq_vfs::{Vfs, World as SqlWorld};
 
 pub use plan::{Fault, Limits, OPERATOR_ERRORS, Plan};

@@ -7,7 +7,7 @@ use std::process::{Command, ExitCode, Stdio};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use clap::Parser;
-use dq_raft::cluster;
+use dq_raft::testing::cluster;
 use dq_sim::{Report, proofs};
 
 use stats::Stats;

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use dq_raft::log::generation::Generation;
 use dq_raft::log::identity::ClusterId;
-use dq_raft::sim_disk::SimDisk;
+use dq_raft::testing::sim_disk::SimDisk;
 use dq_raft::{
     Bounds, Compression, DataDir, DiskError, DiskOp, OpenError, Options, ReadMode, RecoverError,
     RecoverOptions, SnapshotError,
@@ -346,7 +346,7 @@ impl Process {
             _ => &[],
         };
         let ops = ahead.iter().chain(&self.disk_queue).flat_map(DiskWork::ops);
-        dq_raft::testutil::untouched(self.host.log.writer.last_index(), ops)
+        dq_raft::testing::testutil::untouched(self.host.log.writer.last_index(), ops)
     }
 }
 

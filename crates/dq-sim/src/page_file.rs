@@ -14,7 +14,7 @@ use std::thread;
 use std::time::Duration;
 
 use bytes::Bytes;
-use dq_raft::rng::Rng;
+use dq_raft::testing::rng::Rng;
 use dq_server::internals::node::Input;
 use dq_server::internals::node::apply::Databases;
 use dq_server::internals::node::databases::relocation::Relocation;

@@ -4,7 +4,7 @@
 //! partitioned never fills its log), so each seed enables only some of them, at its own rates.
 
 use dq_raft::ReadMode;
-use dq_raft::rng::Rng;
+use dq_raft::testing::rng::Rng;
 
 use crate::Departure;
 pub(crate) use faults::FAULTS;

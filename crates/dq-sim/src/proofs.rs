@@ -1,12 +1,12 @@
 //! Runs clusters of bare Raft drivers to test read confirmation (read index and leases) in isolation; see
-//! [`dq_raft::cluster`].
+//! [`dq_raft::testing::cluster`].
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Instant;
 
-use dq_raft::cluster::{self, Plan};
-use dq_raft::coverage::Coverage;
-use dq_raft::rng::Rng;
+use dq_raft::testing::cluster::{self, Plan};
+use dq_raft::testing::coverage::Coverage;
+use dq_raft::testing::rng::Rng;
 
 /// Runs a seed with the plan that `plan` generates. Returns its coverage counters, or the failed check.
 pub fn run(seed: u64, plan: impl FnOnce(&mut Rng) -> Plan) -> Result<Coverage, String> {

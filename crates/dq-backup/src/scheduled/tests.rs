@@ -10,7 +10,7 @@ use std::{fmt, fs};
 use bytes::Bytes;
 use dq_os::lock;
 use dq_raft::log::identity::ClusterId;
-use dq_raft::rng::Rng;
+use dq_raft::testing::rng::Rng;
 use dq_vfs::{Page, PageNo, Version};
 
 use super::members::Others;

@@ -6,7 +6,7 @@
 use arbitrary::{Result, Unstructured};
 use dq_raft::log::check::{self, StartReport};
 use dq_raft::log::recover::Analysis;
-use dq_raft::sim_disk::SimDisk;
+use dq_raft::testing::sim_disk::SimDisk;
 use dq_raft::{DataDir, RecoverOptions, Recovered, SnapshotReader};
 use dq_server::internals::BOOTSTRAP_ID;
 use dq_wire::header::response_type;

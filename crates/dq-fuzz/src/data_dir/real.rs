@@ -9,7 +9,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use dq_raft::disk::Disk;
 use dq_raft::log::rebuild::{REBUILT_FILE, Rebuild};
-use dq_raft::sim_disk::SimDisk;
+use dq_raft::testing::sim_disk::SimDisk;
 use dq_server::internals::{BOOTSTRAP_ID, Dial};
 use dq_server::{BindAddr, Node, StartError};
 use dq_wire::header::{Header, PROTOCOL_V1};

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
-use dq_raft::sim_disk::{Loss, SimDisk};
+use dq_raft::testing::sim_disk::{Loss, SimDisk};
 use dq_raft::{DataDir, DiskError, Message, Options, ReadMode, ReadOptions, Usage};
 use dq_server::internals::exec::Finished;
 use dq_server::internals::node::connection::Origin;

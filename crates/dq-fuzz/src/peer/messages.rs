@@ -2,9 +2,10 @@
 
 use arbitrary::{Result, Unstructured};
 use bytes::Bytes;
+use dq_raft::testing::testutil;
 use dq_raft::{
     AppendEntries, AppendEntriesResult, EntryKind, HeartbeatSeq, LogEntry, Message, RequestVote,
-    RequestVoteResult, SnapshotMeta, testutil,
+    RequestVoteResult, SnapshotMeta,
 };
 use dq_wire::BARRIER_PAYLOAD;
 use dq_wire::raft_rpc::{Moment, ReadLease};

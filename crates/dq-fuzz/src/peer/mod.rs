@@ -6,7 +6,8 @@
 //! write afterwards.
 
 use arbitrary::{Result, Unstructured};
-use dq_raft::{AppendEntries, EntryKind, HeartbeatSeq, Message, testutil};
+use dq_raft::testing::testutil;
+use dq_raft::{AppendEntries, EntryKind, HeartbeatSeq, Message};
 use dq_vfs::PAGE_SIZE;
 use dq_wire::header::{PROTOCOL_V1, response_type};
 use dq_wire::request::Request;

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use dq_fuzz::deltas::EXAMPLE;
 use dq_fuzz::harness::{Harness, Setup};
-use dq_raft::sim_disk::SimDisk;
+use dq_raft::testing::sim_disk::SimDisk;
 use dq_raft::{AppendEntries, EntryKind, HeartbeatSeq, Message};
 use dq_wire::{HostReport, encode_frames_header};
 

@@ -1,7 +1,8 @@
 //! A leaderless node diagnoses and reports the reason, and briefly holds requests for the leader.
 
 use dq_fuzz::harness::{Harness, Setup, request, voters};
-use dq_raft::{AppendEntries, HeartbeatSeq, LogEntry, Message, testutil};
+use dq_raft::testing::testutil;
+use dq_raft::{AppendEntries, HeartbeatSeq, LogEntry, Message};
 use dq_server::internals::node::ProbeResponse;
 use dq_wire::Request;
 use dq_wire::header::{PROTOCOL_V1, response_type};

@@ -3,7 +3,8 @@
 
 use bytes::Bytes;
 use dq_fuzz::harness::{self, Harness, MEMORY_MAX, PeerResponse, Setup};
-use dq_raft::{AppendEntries, EntryKind, HeartbeatSeq, Message, Payload, RequestVote, testutil};
+use dq_raft::testing::testutil;
+use dq_raft::{AppendEntries, EntryKind, HeartbeatSeq, Message, Payload, RequestVote};
 use dq_server::internals::exec::Outcome;
 use dq_wire::header::response_type;
 use dq_wire::request::Request;

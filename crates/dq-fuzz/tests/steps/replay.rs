@@ -1,9 +1,8 @@
 //! What a follower's reads wait for: the replay after a restart, but not its own disk.
 
 use dq_fuzz::harness::{Harness, Setup, encoded, hello, request, voters};
-use dq_raft::{
-    AppendEntries, EntryKind, HeartbeatSeq, LogEntry, Message, Payload, SnapshotMeta, testutil,
-};
+use dq_raft::testing::testutil;
+use dq_raft::{AppendEntries, EntryKind, HeartbeatSeq, LogEntry, Message, Payload, SnapshotMeta};
 use dq_wire::BARRIER_PAYLOAD;
 use dq_wire::batch::{Batch, Options, put_script};
 use dq_wire::codes::wire::NOT_LEADER;

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use dq_fuzz::harness::{Harness, Setup, prepare, request};
-use dq_raft::rng::Rng;
+use dq_raft::testing::rng::Rng;
 use dq_wire::request::Request;
 use dq_wire::{ParamsBuf, Response, RowsEnd, Value, ValueRef};
 use rusqlite::Connection;

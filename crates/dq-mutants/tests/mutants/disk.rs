@@ -3,8 +3,9 @@
 use bytes::Bytes;
 use dq_raft::log::recover::recover;
 use dq_raft::log::snapshot::{Compression, SnapshotWriter};
-use dq_raft::sim_disk::{Fault, Loss, SimDisk};
-use dq_raft::{DiskOp, EntryKind, LogEntry, Persist, SnapshotMeta, testutil};
+use dq_raft::testing::sim_disk::{Fault, Loss, SimDisk};
+use dq_raft::testing::testutil;
+use dq_raft::{DiskOp, EntryKind, LogEntry, Persist, SnapshotMeta};
 use dq_sim::host::recover_options;
 use dq_sim::power_cuts;
 

@@ -1,6 +1,6 @@
 //! Mutants that can be caught with a single driver.
 
-use dq_raft::testutil::{bootstrapped, options, peer, voters};
+use dq_raft::testing::testutil::{bootstrapped, options, peer, voters};
 use dq_raft::{AppendEntries, Driver, Effect, HeartbeatSeq, Message, RaftRole, Recovered};
 
 use crate::{cases, is_found};

@@ -3,7 +3,7 @@
 //! Each breaks one rule of read confirmation. The driver simulation runs with the faults that target that rule, and
 //! must observe a stale read.
 
-use dq_raft::cluster::{Plan, Rule};
+use dq_raft::testing::cluster::{Plan, Rule};
 
 use crate::{cases, is_found};
 

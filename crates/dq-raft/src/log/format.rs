@@ -237,7 +237,7 @@ mod tests {
         for (stored, read) in [(7, 7), (9, 9), (u64::MAX, 9)] {
             let file = SnapshotMetaFile {
                 configuration_index: stored,
-                configuration: crate::testutil::voters(1),
+                configuration: crate::testing::testutil::voters(1),
             };
             let name = SnapshotName {
                 term: 1,

@@ -240,8 +240,8 @@ mod tests {
     use dq_wire::Role;
 
     use super::*;
-    use crate::sim_disk::SimDisk;
-    use crate::testutil::{members, snapshot};
+    use crate::testing::sim_disk::SimDisk;
+    use crate::testing::testutil::{members, snapshot};
     use crate::types::LogEntry;
 
     fn change(index: u64, servers: &[(u64, &str)]) -> LogEntry {

@@ -51,7 +51,7 @@ pub fn store<D: Disk>(disk: &D, goal: Option<(u64, u64)>) -> Result<(), DiskErro
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sim_disk::SimDisk;
+    use crate::testing::sim_disk::SimDisk;
 
     #[test]
     fn goal_is_stored_replaced_and_removed() {

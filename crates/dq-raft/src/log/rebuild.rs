@@ -139,7 +139,7 @@ mod tests {
     use super::*;
     use crate::log::data_dir::DataDir;
     use crate::log::recover::{RecoverOptions, analyze};
-    use crate::sim_disk::{Fault, Loss, SimDisk};
+    use crate::testing::sim_disk::{Fault, Loss, SimDisk};
 
     fn rebuild(time: u64, keeps_vote: bool) -> Rebuild {
         Rebuild {

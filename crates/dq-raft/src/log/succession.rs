@@ -90,7 +90,7 @@ mod tests {
     use crate::log::data_dir::DataDir;
     use crate::log::identity::{self, ClusterId};
     use crate::log::recover::RecoverOptions;
-    use crate::sim_disk::SimDisk;
+    use crate::testing::sim_disk::SimDisk;
 
     #[test]
     fn renew_marker_sets_log_aside_without_deleting() {

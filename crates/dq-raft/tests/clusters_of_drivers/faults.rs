@@ -2,9 +2,9 @@
 
 use std::ops::Range;
 
-use dq_raft::cluster::*;
-use dq_raft::coverage::Coverage;
-use dq_raft::rng::Rng;
+use dq_raft::testing::cluster::*;
+use dq_raft::testing::coverage::Coverage;
+use dq_raft::testing::rng::Rng;
 use dq_raft::{ChangeError, ReadMode};
 use dq_wire::Role;
 

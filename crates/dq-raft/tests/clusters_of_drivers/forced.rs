@@ -1,9 +1,9 @@
 //! The recovery procedures of dqlite's applications, which leave an entry of term 1 at the end of each log.
 
 use dq_raft::Recovered;
-use dq_raft::cluster::*;
-use dq_raft::rng::Rng;
-use dq_raft::testutil::{change, last_index, voters};
+use dq_raft::testing::cluster::*;
+use dq_raft::testing::rng::Rng;
+use dq_raft::testing::testutil::{change, last_index, voters};
 
 fn force_configuration(directory: &mut Recovered) {
     let index = last_index(directory) + 1;

@@ -1,8 +1,8 @@
 //! A sole voter running C dqlite promotes a new node while clients are writing.
 
 use dq_raft::Recovered;
-use dq_raft::cluster::*;
-use dq_raft::rng::Rng;
+use dq_raft::testing::cluster::*;
+use dq_raft::testing::rng::Rng;
 
 /// What happens to the new node's connection when its promotion is requested.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use dq_raft::rng::Rng;
-use dq_raft::testutil::*;
+use dq_raft::testing::rng::Rng;
+use dq_raft::testing::testutil::*;
 use dq_raft::*;
 use dq_wire::Role;
 

@@ -1,9 +1,9 @@
 //! Boundary values in every numeric field of every message, from members and non-members. Afterwards the cluster must
 //! still elect a leader and commit, including after a restart.
 
-use dq_raft::cluster::*;
-use dq_raft::rng::Rng;
-use dq_raft::testutil::*;
+use dq_raft::testing::cluster::*;
+use dq_raft::testing::rng::Rng;
+use dq_raft::testing::testutil::*;
 use dq_raft::*;
 
 const LIMITS: [u64; 17] = [

@@ -7,8 +7,9 @@ mod repairs;
 use dq_raft::log::check::{StartReport, check};
 use dq_raft::log::recover::{RecoverError, recover};
 use dq_raft::log::writer::LogWriter;
-use dq_raft::sim_disk::SimDisk;
-use dq_raft::{LogEntry, Recovered, testutil};
+use dq_raft::testing::sim_disk::SimDisk;
+use dq_raft::testing::testutil;
+use dq_raft::{LogEntry, Recovered};
 
 use crate::fixtures::*;
 

@@ -9,8 +9,8 @@ use dq_raft::disk::Disk;
 use dq_raft::fs::FsDisk;
 use dq_raft::log::snapshot::SnapshotReader;
 use dq_raft::log::writer::LogWriter;
-use dq_raft::rng::Rng;
-use dq_raft::sim_disk::{Fault, Loss, SimDisk};
+use dq_raft::testing::rng::Rng;
+use dq_raft::testing::sim_disk::{Fault, Loss, SimDisk};
 use dq_raft::{DiskOp, LogEntry, Persist, Recovered};
 
 use crate::fixtures::*;

@@ -1,8 +1,8 @@
 //! Failed syncs: the node stops, restarts, and finds data in the page cache that never reached the disk.
 
 use dq_raft::disk::{Disk, DiskError, Operation};
-use dq_raft::sim_disk::{Aim, Fault, Loss, SimDisk};
-use dq_raft::testutil::last_index;
+use dq_raft::testing::sim_disk::{Aim, Fault, Loss, SimDisk};
+use dq_raft::testing::testutil::last_index;
 
 use crate::fixtures::*;
 

@@ -9,8 +9,9 @@ use dq_raft::disk::Disk;
 use dq_raft::log::recover::{RecoverError, RecoverOptions, recover};
 use dq_raft::log::snapshot::{Compression, SnapshotError, SnapshotWriter};
 use dq_raft::log::writer::{LogWriter, WriterOptions};
-use dq_raft::sim_disk::SimDisk;
-use dq_raft::{DiskOp, EntryKind, LogEntry, Persist, Recovered, SnapshotMeta, testutil};
+use dq_raft::testing::sim_disk::SimDisk;
+use dq_raft::testing::testutil;
+use dq_raft::{DiskOp, EntryKind, LogEntry, Persist, Recovered, SnapshotMeta};
 
 pub(crate) type Files = BTreeMap<String, Vec<u8>>;
 

@@ -25,7 +25,7 @@ fn commands(entries: &[LogEntry]) -> usize {
         .count()
 }
 
-fn recover(name: &str) -> (dq_raft::sim_disk::SimDisk, Recovered) {
+fn recover(name: &str) -> (dq_raft::testing::sim_disk::SimDisk, Recovered) {
     let disk = disk_with(&golden(name));
     let options = RecoverOptions::default();
     let report = check(&disk, &options).unwrap();

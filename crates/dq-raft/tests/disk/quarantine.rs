@@ -2,8 +2,9 @@
 
 use dq_raft::log::lost;
 use dq_raft::log::recover::recover;
-use dq_raft::sim_disk::{Fault, Loss, SimDisk};
-use dq_raft::{LogEntry, Recovered, testutil};
+use dq_raft::testing::sim_disk::{Fault, Loss, SimDisk};
+use dq_raft::testing::testutil;
+use dq_raft::{LogEntry, Recovered};
 use dq_wire::Role;
 
 use crate::fixtures::*;

@@ -2,7 +2,7 @@
 
 use dq_raft::disk::Disk;
 use dq_raft::log::writer::LogWriter;
-use dq_raft::sim_disk::SimDisk;
+use dq_raft::testing::sim_disk::SimDisk;
 use dq_raft::{DiskOp, FsDisk, LogEntry, LogRange, LogReader, ReadError};
 
 use crate::fixtures::*;

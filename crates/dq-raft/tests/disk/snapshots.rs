@@ -6,7 +6,7 @@ use dq_raft::SnapshotMeta;
 use dq_raft::log::recover::analyze;
 use dq_raft::log::snapshot::{Compression, SnapshotError, SnapshotReader, SnapshotWriter};
 use dq_raft::log::writer::Published;
-use dq_raft::sim_disk::{Fault, SimDisk};
+use dq_raft::testing::sim_disk::{Fault, SimDisk};
 
 use crate::fixtures::*;
 

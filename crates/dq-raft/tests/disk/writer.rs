@@ -3,7 +3,7 @@
 use dq_raft::log::plan::Segment;
 use dq_raft::log::recover::{analyze, recover};
 use dq_raft::log::writer::{LogWriter, Prepared, Published, WriterOptions};
-use dq_raft::sim_disk::{Fault, SimDisk};
+use dq_raft::testing::sim_disk::{Fault, SimDisk};
 use dq_raft::{DiskOp, Recovered};
 
 use crate::fixtures::*;

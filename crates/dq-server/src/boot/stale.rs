@@ -196,7 +196,7 @@ fn frames(entry: &LogEntry) -> Option<Frames> {
 
 #[cfg(test)]
 mod tests {
-    use dq_raft::rng::Rng;
+    use dq_raft::testing::rng::Rng;
     use dq_vfs::{PAGE_SIZE, Page};
     use dq_wire::command::encode_frames_header;
 

@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 
 use dq_raft::disk::Operation;
-use dq_raft::sim_disk::SimDisk;
+use dq_raft::testing::sim_disk::SimDisk;
 use dq_raft::{Driver, RecoverOptions, SnapshotMeta};
 use dq_wire::disk::names::{FileName, SnapshotName, is_temporary};
 

@@ -8,7 +8,7 @@ use std::rc::Rc;
 
 use dq_raft::DiskError;
 use dq_raft::disk::{Disk, Listed};
-use dq_raft::sim_disk::{SimDisk, SimFile};
+use dq_raft::testing::sim_disk::{SimDisk, SimFile};
 use dq_vfs::PAGE_SIZE;
 use dq_wire::disk::names::PAGE_FILE;
 use tempfile::TempDir;

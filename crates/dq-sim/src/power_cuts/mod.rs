@@ -12,11 +12,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use dq_raft::disk::Disk;
 use dq_raft::log::recover::analyze;
-use dq_raft::rng::Rng;
-use dq_raft::sim_disk::{Loss, SimDisk};
+use dq_raft::testing::rng::Rng;
+use dq_raft::testing::sim_disk::{Loss, SimDisk};
+use dq_raft::testing::testutil;
 use dq_raft::{
     Compression, DataDir, DiskOp, EntryKind, Persist, ReadMode, SnapshotMeta, discard_snapshot,
-    testutil,
 };
 use dq_server::internals::checkpoint::{Checkpoints, name_of};
 use dq_server::internals::node::Input;

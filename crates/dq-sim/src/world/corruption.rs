@@ -20,7 +20,7 @@
 
 use dq_raft::disk::Operation;
 use dq_raft::log::synced::SYNCED_FILE;
-use dq_raft::sim_disk::{Aim, Fault as DiskFault};
+use dq_raft::testing::sim_disk::{Aim, Fault as DiskFault};
 use dq_wire::disk::metadata::Metadata;
 use dq_wire::disk::names::{FileName, LOCK_FILE};
 use dq_wire::disk::segment::Batches;

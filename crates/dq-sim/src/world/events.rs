@@ -125,7 +125,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     use super::*;
-    use dq_raft::rng::Rng;
+    use dq_raft::testing::rng::Rng;
 
     /// Differential test with a repeatedly rescheduled timer: an alarm must wake at the same points as a queue that
     /// holds one event per request.

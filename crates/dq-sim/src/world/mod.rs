@@ -48,8 +48,8 @@ use std::task::{Context, Waker};
 
 use bytes::{Bytes, BytesMut};
 use dq_raft::log::identity::ClusterId;
-use dq_raft::rng::{Rng, mix};
-use dq_raft::sim_disk::{Loss, SimDisk};
+use dq_raft::testing::rng::{Rng, mix};
+use dq_raft::testing::sim_disk::{Loss, SimDisk};
 use dq_raft::{Message, SnapshotMeta};
 use dq_server::internals::exec::{self, Job};
 use dq_server::internals::node::codec;

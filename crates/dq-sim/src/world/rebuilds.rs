@@ -1,7 +1,7 @@
 //! Nodes that find a damaged file at their start, and heal themselves with the real decisions and file operations.
 
 use dq_raft::log::rebuild::Rebuild;
-use dq_raft::sim_disk::Fault as DiskFault;
+use dq_raft::testing::sim_disk::Fault as DiskFault;
 use dq_server::internals::Damage;
 use dq_server::internals::confirmation::{Unconfirmed, confirm};
 use dq_wire::Role;

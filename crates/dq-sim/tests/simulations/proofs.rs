@@ -3,8 +3,8 @@
 //! The rules of dq itself are tested by the crate `dq-mutants`, which breaks them one at a time.
 
 use dq_raft::ReadMode;
-use dq_raft::cluster::{Fault, Plan, Rule};
-use dq_raft::coverage::Coverage;
+use dq_raft::testing::cluster::{Fault, Plan, Rule};
+use dq_raft::testing::coverage::Coverage;
 use dq_sim::proofs;
 
 /// Machines that stop together with their clocks, as a virtual machine may.

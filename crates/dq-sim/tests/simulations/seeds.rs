@@ -74,7 +74,7 @@ fn reads_are_never_stale_across_leader_changes() {
 
 #[test]
 fn driver_runs_are_deterministic() {
-    let run = |seed| dq_sim::proofs::run(seed, dq_raft::cluster::Plan::new);
+    let run = |seed| dq_sim::proofs::run(seed, dq_raft::testing::cluster::Plan::new);
     for seed in 1..50 {
         assert_eq!(run(seed), run(seed), "seed {seed}");
     }

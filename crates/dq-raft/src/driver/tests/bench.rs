@@ -5,7 +5,7 @@ use dq_wire::{Configuration, EntryKind};
 use crate::driver::{ChangeError, Driver, Effect, ProposeError, RaftRole, ReadOptions};
 use crate::log::cache::Trailing;
 use crate::message::*;
-use crate::testutil::*;
+use crate::testing::testutil::*;
 use crate::types::{DiskOp, LogEntry, Payload, Persist, Recovered, SnapshotMeta};
 
 /// More than any log in these tests holds.

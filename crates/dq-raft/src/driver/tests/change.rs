@@ -5,7 +5,7 @@ use dq_wire::{EntryKind, Role};
 use super::bench::*;
 use crate::driver::RaftRole::*;
 use crate::driver::{ChangeError, ChangeToken, Driver, Effect, Leadership, ProposeError};
-use crate::testutil::*;
+use crate::testing::testutil::*;
 use crate::types::DiskOp;
 
 /// Returns the number of voters that raft-rs knows of.

@@ -3,7 +3,7 @@
 use dq_wire::{Role, encode_piece_header};
 
 use super::bench::*;
-use crate::testutil::*;
+use crate::testing::testutil::*;
 
 use crate::message::*;
 

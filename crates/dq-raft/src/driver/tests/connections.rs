@@ -6,7 +6,7 @@ use super::bench::*;
 use super::reads::{echo, leader, lease, stamps};
 use crate::driver::{Driver, ReadOptions};
 use crate::message::*;
-use crate::testutil::*;
+use crate::testing::testutil::*;
 
 #[test]
 fn sequence_numbers_go_only_to_known_dq_peers() {

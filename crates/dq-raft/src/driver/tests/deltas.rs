@@ -5,7 +5,7 @@ use dq_wire::command::encode_deltas;
 
 use super::bench::*;
 use crate::message::*;
-use crate::testutil::*;
+use crate::testing::testutil::*;
 
 /// Returns the acknowledgement of a dq node that does not advertise deltas.
 fn without_deltas() -> Option<HeartbeatAck> {

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use super::bench::*;
 use crate::driver::{DiskTrouble, RaftRole};
 use crate::message::*;
-use crate::testutil::*;
+use crate::testing::testutil::*;
 
 /// Longer than the grace period for disk trouble, in ms.
 const LONG: u64 = 2100;

@@ -3,7 +3,7 @@
 use super::bench::Bench;
 use crate::driver::{Driver, Options, RaftRole, ReadMode, ReadOptions};
 use crate::message::*;
-use crate::testutil::*;
+use crate::testing::testutil::*;
 
 /// Returns node `id` of three voters, with a log that ends at 2 in term 1.
 fn node(id: u64) -> Bench {

@@ -7,7 +7,7 @@ use super::bench::*;
 use crate::driver::RaftRole::*;
 use crate::driver::{Bounds, Driver, Effect, Options};
 use crate::message::*;
-use crate::testutil::*;
+use crate::testing::testutil::*;
 use crate::types::{DiskOp, Recovered};
 
 fn last_indexes(bench: &mut Bench) -> Vec<u64> {

@@ -2,7 +2,7 @@
 
 use super::bench::Bench;
 use crate::driver::{RaftRole, ReadState};
-use crate::testutil::*;
+use crate::testing::testutil::*;
 
 /// Returns a follower of node 2 in term 2, whose log ends at 2.
 fn follower() -> Bench {

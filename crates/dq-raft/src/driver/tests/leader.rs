@@ -3,12 +3,12 @@
 use dq_wire::{EntryKind, Role};
 
 use super::bench::*;
-use crate::c_node::{self, CNode};
 use crate::driver::RaftRole::*;
 use crate::driver::{Driver, Effect, Leadership, ProposeError};
 use crate::log::cache::Trailing;
 use crate::message::*;
-use crate::testutil::*;
+use crate::testing::c_node::{self, CNode};
+use crate::testing::testutil::*;
 use crate::types::DiskOp;
 
 #[test]

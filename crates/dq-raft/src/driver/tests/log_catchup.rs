@@ -6,7 +6,7 @@ use super::bench::*;
 use crate::driver::{Driver, Effect};
 use crate::log::cache::Trailing;
 use crate::message::*;
-use crate::testutil::*;
+use crate::testing::testutil::*;
 use crate::types::{DiskOp, LogEntry, LogRange};
 
 /// The size of a command in these tests, in bytes.

@@ -3,7 +3,7 @@
 use super::bench::*;
 use crate::driver::{Driver, RaftRole};
 use crate::message::Message;
-use crate::testutil::*;
+use crate::testing::testutil::*;
 use crate::types::{DiskOp, LogEntry, Recovered};
 use dq_wire::Role;
 

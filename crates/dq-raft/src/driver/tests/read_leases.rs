@@ -7,7 +7,7 @@ use dq_wire::{Configuration, Role};
 use super::bench::Bench;
 use crate::driver::{Driver, Options, RaftRole, ReadMode, ReadOptions};
 use crate::message::Message;
-use crate::testutil::*;
+use crate::testing::testutil::*;
 
 struct Cluster {
     nodes: BTreeMap<u64, Bench>,

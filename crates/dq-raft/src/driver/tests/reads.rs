@@ -4,13 +4,13 @@ use dq_wire::request::FollowerState;
 use dq_wire::{EntryKind, Role};
 
 use super::bench::*;
-use crate::cluster::*;
 use crate::driver::RaftRole::*;
 use crate::driver::ReadState::*;
 use crate::driver::bounds::HEARTBEAT_SEQS_MAX;
 use crate::driver::{Driver, ReadMode, ReadOptions, ReadState};
 use crate::message::*;
-use crate::testutil::*;
+use crate::testing::cluster::*;
+use crate::testing::testutil::*;
 
 pub(super) fn lease(found: u64) -> ReadOptions {
     let bound = ReadOptions::lease_ms(&options(1));

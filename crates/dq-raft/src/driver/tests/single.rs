@@ -2,9 +2,9 @@
 
 use dq_wire::EntryKind;
 
-use crate::cluster::*;
 use crate::driver::{Driver, Effect, Leadership, ProposeError, RaftRole};
-use crate::testutil::*;
+use crate::testing::cluster::*;
+use crate::testing::testutil::*;
 use crate::types::{DiskOp, Recovered};
 
 fn effects(driver: &mut Driver) -> Vec<Effect> {

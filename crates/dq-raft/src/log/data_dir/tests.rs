@@ -3,8 +3,8 @@
 use dq_wire::{EntryKind, Role};
 
 use super::*;
-use crate::sim_disk::{Fault, Loss, SimDisk};
-use crate::testutil::{command, entry, members};
+use crate::testing::sim_disk::{Fault, Loss, SimDisk};
+use crate::testing::testutil::{command, entry, members};
 
 #[test]
 fn bootstrap_writes_same_bytes_as_c_dqlite() {

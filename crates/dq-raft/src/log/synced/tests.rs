@@ -7,8 +7,8 @@ use crate::log::data_dir::DataDir;
 use crate::log::recover::{Analysis, RecoverOptions, analyze};
 use crate::log::writer::{LogWriter, WriterOptions};
 use crate::log::{identity, lost};
-use crate::sim_disk::{Fault, Loss as Unsynced, SimDisk};
-use crate::testutil::{change, commands, snapshot, voters};
+use crate::testing::sim_disk::{Fault, Loss as Unsynced, SimDisk};
+use crate::testing::testutil::{change, commands, snapshot, voters};
 use crate::types::{DiskOp, Persist};
 use crate::{Compression, SnapshotWriter};
 

@@ -3,7 +3,7 @@
 use dq_raft::SnapshotMeta;
 use dq_raft::log::recover::{analyze, recover_after};
 use dq_raft::log::snapshot::{Compression, SnapshotWriter};
-use dq_raft::sim_disk::{Fault, Loss};
+use dq_raft::testing::sim_disk::{Fault, Loss};
 
 use super::*;
 

@@ -46,7 +46,7 @@ pub fn store<D: Disk>(disk: &D, bound_ms: u64) -> Result<(), DiskError> {
 
 #[cfg(test)]
 mod tests {
-    use dq_raft::sim_disk::{Fault, SimDisk};
+    use dq_raft::testing::sim_disk::{Fault, SimDisk};
 
     use super::*;
 

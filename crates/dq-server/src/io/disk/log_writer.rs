@@ -197,7 +197,7 @@ fn next_work(
 
 #[cfg(test)]
 mod tests {
-    use dq_raft::sim_disk::SimDisk;
+    use dq_raft::testing::sim_disk::SimDisk;
     use dq_raft::{DataDir, RecoverOptions};
 
     use super::*;

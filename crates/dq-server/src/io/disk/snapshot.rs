@@ -342,7 +342,7 @@ pub(super) fn invalid(error: impl std::fmt::Display) -> io::Error {
 #[cfg(test)]
 mod tests {
     use dq_raft::Payload;
-    use dq_raft::sim_disk::SimDisk;
+    use dq_raft::testing::sim_disk::SimDisk;
     use dq_vfs::Vfs;
     use dq_wire::{Configuration, Role, Server};
 

@@ -287,7 +287,7 @@ pub fn store_lease<D: Disk>(disk: &D, bound_ms: u64) -> Input<'static> {
 
 #[cfg(test)]
 mod tests {
-    use dq_raft::sim_disk::{Fault, SimDisk};
+    use dq_raft::testing::sim_disk::{Fault, SimDisk};
     use dq_raft::{DataDir, LogEntry, RecoverOptions};
     use dq_wire::EntryKind;
     use nix::errno::Errno;

@@ -200,7 +200,7 @@ fn open_uncached(path: &Path) -> io::Result<File> {
 
 #[cfg(test)]
 mod tests {
-    use dq_raft::rng::Rng;
+    use dq_raft::testing::rng::Rng;
 
     use super::*;
 

@@ -2,7 +2,7 @@
 //! the lock.
 
 use crossbeam_channel::{Receiver, unbounded};
-use dq_raft::rng::Rng;
+use dq_raft::testing::rng::Rng;
 
 use super::*;
 

@@ -3,7 +3,7 @@
 use dq_raft::disk::Disk;
 use dq_raft::log::recover::analyze;
 use dq_raft::log::{identity, succession};
-use dq_raft::sim_disk::SimDisk;
+use dq_raft::testing::sim_disk::SimDisk;
 use dq_raft::{DataDir, RecoverOptions};
 use dq_server::internals::plan::objections_to_recovery;
 use dq_wire::{Configuration, Role, Server};

@@ -3,8 +3,8 @@ use dq_wire::Role;
 use super::*;
 use crate::log::generation::Generation;
 use crate::log::succession::{end, set_end};
-use crate::sim_disk::{Fault, Loss, SimDisk};
-use crate::testutil::{address, configuration};
+use crate::testing::sim_disk::{Fault, Loss, SimDisk};
+use crate::testing::testutil::{address, configuration};
 use crate::types::LogEntry;
 
 const FORMER: ClusterId = ClusterId([0x6471_0000_0000_0007, 9]);

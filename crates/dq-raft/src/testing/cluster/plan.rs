@@ -4,7 +4,7 @@ use dq_wire::{Configuration, Role};
 
 use super::targeted::{Rule, TARGETED, aim};
 use crate::ReadMode;
-use crate::rng::Rng;
+use crate::testing::rng::Rng;
 
 /// Microseconds per millisecond.
 pub const MS: u64 = 1000;
@@ -229,7 +229,7 @@ impl Plan {
         let roles = roles
             .into_iter()
             .flat_map(|(role, count)| (0..count).map(move |_| role));
-        crate::testutil::configuration(&(1..).zip(roles).collect::<Vec<_>>())
+        crate::testing::testutil::configuration(&(1..).zip(roles).collect::<Vec<_>>())
     }
 
     /// Returns a random plan.

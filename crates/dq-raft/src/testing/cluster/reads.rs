@@ -4,7 +4,7 @@ use dq_wire::EntryKind;
 
 use super::Cluster;
 use super::events::Event;
-use crate::testutil::command;
+use crate::testing::testutil::command;
 use crate::{Driver, ReadRequest, ReadState};
 
 /// The maximum number of reads waiting at one node. Beyond that, the oldest client gives up.

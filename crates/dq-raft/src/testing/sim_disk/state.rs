@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::{Aim, Fault, Loss, Misdirected, SimFile};
 use crate::disk::{Operation, libc_errno};
-use crate::rng::Rng;
+use crate::testing::rng::Rng;
 
 /// Inodes by name.
 pub(super) type Names = BTreeMap<Arc<str>, usize>;

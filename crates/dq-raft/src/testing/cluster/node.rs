@@ -7,8 +7,8 @@ use dq_wire::{Configuration, EntryKind};
 
 use super::Plan;
 use super::plan::DEFAULT_TIMEOUTS;
-use crate::c_node::{self, CNode};
-use crate::testutil::{last_index, peer, perform};
+use crate::testing::c_node::{self, CNode};
+use crate::testing::testutil::{last_index, peer, perform};
 use crate::{
     DiskOp, Driver, LogEntry, Message, Options, Payload, PeerId, Persist, ReadMode, ReadOptions,
     ReadRequest, ReceiveError, Recovered,
@@ -77,7 +77,7 @@ impl Disk {
     /// Returns the last entry on disk that no in-flight write removes or overwrites.
     pub(super) fn stable_index(&self) -> u64 {
         let ops = self.queue.iter().flat_map(|persist| &persist.ops);
-        crate::testutil::untouched(last_index(&self.durable), ops)
+        crate::testing::testutil::untouched(last_index(&self.durable), ops)
     }
 
     /// Completes the first write in the queue and returns its id.

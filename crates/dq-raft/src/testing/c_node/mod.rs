@@ -48,7 +48,7 @@ use dq_wire::{Configuration, EntryKind, Role, Server};
 use crate::driver::{Effect, Leadership, RaftRole};
 use crate::membership::{is_voter, voters};
 use crate::message::{AppendEntriesResult, Message, PeerId};
-use crate::rng::Rng;
+use crate::testing::rng::Rng;
 use crate::types::{DiskOp, LogEntry, Persist, Recovered, SnapshotMeta};
 use leader::{Progress, Transfer};
 use log::Log;

@@ -33,9 +33,9 @@ use std::ops::RangeInclusive;
 
 use dq_wire::{EntryKind, Role};
 
-use crate::coverage::Coverage;
-use crate::rng::Rng;
-use crate::testutil::{bootstrapped, command, peer};
+use crate::testing::coverage::Coverage;
+use crate::testing::rng::Rng;
+use crate::testing::testutil::{bootstrapped, command, peer};
 use crate::{Driver, Effect, LogEntry, Message, Payload, ReadMode, ReceiveError, Recovered};
 use events::Event;
 use links::Link;

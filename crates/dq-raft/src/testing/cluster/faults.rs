@@ -7,7 +7,7 @@ use super::events::Event;
 use super::node::Node;
 use super::plan::{Fault, MS};
 use crate::Recovered;
-use crate::testutil::address;
+use crate::testing::testutil::address;
 
 impl Cluster {
     /// Injects one fault. Returns the delay until the next, which is often short.

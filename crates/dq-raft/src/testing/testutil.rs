@@ -1,4 +1,4 @@
-//! Test utilities: constructors for members, entries and messages, and a list-based model of the disk.
+//! Constructors for members, entries and messages, and a list-based model of the disk.
 
 #![allow(missing_docs, reason = "for tests")]
 
