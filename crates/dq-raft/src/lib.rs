@@ -113,6 +113,7 @@
 #![forbid(unsafe_code)]
 
 pub mod disk;
+#[warn(clippy::disallowed_methods, clippy::disallowed_types)]
 mod driver;
 pub mod fs;
 pub mod log;

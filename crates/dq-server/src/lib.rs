@@ -209,6 +209,7 @@ pub mod internals;
 mod io;
 mod join;
 mod metrics;
+#[warn(clippy::disallowed_methods, clippy::disallowed_types)]
 mod node;
 mod offline;
 mod options;

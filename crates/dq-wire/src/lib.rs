@@ -57,6 +57,7 @@
 //! are consecutive.
 
 #![forbid(unsafe_code)]
+#![warn(clippy::disallowed_methods, clippy::disallowed_types)]
 
 pub mod batch;
 #[cfg(feature = "cluster-yaml")]
