@@ -13,7 +13,7 @@ use dq_server::dq_client::{Cluster, Config, MemStore};
 use tempfile::TempDir;
 
 use crate::example::{Instance, free_addresses};
-use crate::nodes::{wait_for, wait_for_voters};
+use crate::waiting::{wait_for, wait_for_voters};
 
 const EXAMPLE: &str = env!("CARGO_BIN_EXE_sqlx-notes");
 

@@ -12,7 +12,8 @@ use dq_server::dq_client::{Cluster, Config, MemStore, Pool};
 use sqlx::Connection;
 use sqlx::sqlite::{SqliteConnectOptions, SqliteConnection};
 
-use crate::nodes::{TIMEOUT, rounds, wait_for, wait_for_voters};
+use crate::cluster::TIMEOUT;
+use crate::waiting::{rounds, wait_for, wait_for_voters};
 
 /// A running instance, killed when it is dropped.
 pub(crate) struct Instance {

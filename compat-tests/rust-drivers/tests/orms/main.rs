@@ -2,14 +2,17 @@
 //!
 //! Both implement the same small bank, and run the same scenarios.
 
+#[path = "../../../../crates/dq-sqlite/tests/common/cluster.rs"]
+mod cluster;
+
 mod backups;
 mod bank;
 mod documented;
 mod example;
 mod migrators;
-mod nodes;
 mod paused_clock;
 mod scenarios;
+mod waiting;
 mod with_diesel;
 mod with_sqlx;
 

@@ -14,7 +14,8 @@ use sqlx::SqlitePool;
 use sqlx::migrate::Migrator;
 use sqlx::sqlite::SqliteConnectOptions;
 
-use crate::nodes::{Nodes, TIMEOUT, rounds, wait_for};
+use crate::cluster::{Cluster, TIMEOUT};
+use crate::waiting::{rounds, wait_for};
 
 const BOOKS: &str = "CREATE TABLE author (id INTEGER PRIMARY KEY, name TEXT);
     CREATE TABLE book (author INTEGER REFERENCES author ON DELETE CASCADE);
@@ -34,17 +35,17 @@ fn check(rebuilds: usize, migrate: impl Fn(&str) + Sync) {
         .group_commit(true)
         .immediate(true)
         .reads(Reads::Local);
-    let (nodes, start) = (Nodes::without_vfs(), Barrier::new(3));
+    let (cluster, start) = (Cluster::start(3, |node| node), Barrier::new(3));
     for (kind, options) in [
         ("default", Options::new()),
         ("immediate", Options::new().immediate(true)),
         ("tuned", tuned),
     ] {
-        let names = nodes.register(options);
+        let names = cluster.register(options);
         for round in 0..rounds() {
             let database = format!("{kind}{round}");
             thread::scope(|scope| {
-                for (node, vfs) in nodes.all().iter().zip(&names) {
+                for (node, vfs) in cluster.nodes().iter().zip(&names) {
                     let (uri, start, migrate) = (format!("{database}?vfs={vfs}"), &start, &migrate);
                     scope.spawn(move || {
                         start.wait();
@@ -53,7 +54,7 @@ fn check(rebuilds: usize, migrate: impl Fn(&str) + Sync) {
                     });
                 }
             });
-            let reader = nodes.all()[0].reader(&database).expect("a reader");
+            let reader = cluster.node(0).reader(&database).expect("a reader");
             let sql = "SELECT name, (SELECT count(*) FROM book) FROM author";
             let found: (String, i64) = reader.query_one(sql, ()).expect("an author");
             assert_eq!(found, (format!("one{}", "!".repeat(rebuilds)), 3));
@@ -103,9 +104,9 @@ fn sqlx_rebuilds_a_table_in_three_ways() {
 
 #[test]
 fn sqlx_migrates_beside_writers_with_default_options() {
-    let nodes = Nodes::without_vfs();
-    let ordinary = nodes.register(Options::new());
-    let immediate = nodes.register(Options::new().immediate(true));
+    let cluster = Cluster::start(3, |node| node);
+    let ordinary = cluster.register(Options::new());
+    let immediate = cluster.register(Options::new().immediate(true));
     let open = |vfs: &str| {
         let db = rusqlite::Connection::open(format!("file:busy?vfs={vfs}")).expect("it opens");
         db.busy_timeout(TIMEOUT).expect("it is set");
@@ -122,7 +123,7 @@ fn sqlx_migrates_beside_writers_with_default_options() {
     thread::scope(|scope| {
         let migrator = scope.spawn(|| {
             wait_for("the others write", || writes.load(SeqCst) > 0);
-            let _guard = dq_sqlite::lock(&nodes.all()[2], "migrations").expect("the lock");
+            let _guard = dq_sqlite::lock(cluster.node(2), "migrations").expect("the lock");
             let runtime = tokio::runtime::Runtime::new().expect("a runtime");
             runtime.block_on(async {
                 let url = format!("sqlite:busy?vfs={}", immediate[2]);

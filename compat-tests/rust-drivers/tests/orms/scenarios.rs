@@ -5,7 +5,8 @@ use std::thread;
 use std::time::Duration;
 
 use crate::bank::{Bank, Begin, Failure, Ledger, Result};
-use crate::nodes::{Nodes, wait_for};
+use crate::cluster::Cluster;
+use crate::waiting::wait_for;
 
 /// Repeats `attempt` while the database is locked, as a program without a busy timeout has to.
 #[track_caller]
@@ -18,10 +19,10 @@ fn unless_busy(mut attempt: impl FnMut() -> Result<()>) -> Result<()> {
     result
 }
 
-fn start_migrated<B: Bank>() -> (Nodes, Vec<B>) {
-    let (nodes, banks) = Nodes::start::<B>();
+fn start_migrated<B: Bank>() -> (Cluster, Vec<B>) {
+    let (cluster, banks) = start::<B>();
     banks[0].migrate().expect("the migrations apply");
-    (nodes, banks)
+    (cluster, banks)
 }
 
 /// Checks, without waiting, that every node sees exactly these transfers.
@@ -33,7 +34,7 @@ fn assert_stored(banks: &[impl Bank], transfers: &[i64]) {
 }
 
 pub(crate) fn migrations<B: Bank>() {
-    let (_nodes, banks) = Nodes::start::<B>();
+    let (_cluster, banks) = start::<B>();
     thread::scope(|scope| {
         for bank in &banks {
             scope.spawn(|| assert_eq!(unless_busy(|| bank.migrate()), Ok(())));
@@ -52,7 +53,7 @@ pub(crate) fn migrations<B: Bank>() {
 }
 
 pub(crate) fn transactions<B: Bank>() {
-    let (_nodes, banks) = start_migrated::<B>();
+    let (_cluster, banks) = start_migrated::<B>();
     let mut stored = Vec::new();
     for bank in &banks {
         for begin in [Begin::Deferred, Begin::Immediate] {
@@ -80,15 +81,15 @@ pub(crate) fn transactions<B: Bank>() {
 }
 
 pub(crate) fn failed_commit<B: Bank>() {
-    let (nodes, banks) = start_migrated::<B>();
+    let (cluster, banks) = start_migrated::<B>();
     let mut stored = Vec::new();
     // First on the leader, then on a follower.
     for id in [0, 1] {
-        let bank = &banks[(nodes.leader() + id as usize) % 3];
+        let bank = &banks[(cluster.leader() + id as usize) % 3];
         let lose_the_lock = || {
-            nodes.hand_over();
+            cluster.hand_over();
             // A write under the new leader proves that the lock is gone.
-            let other = &banks[nodes.leader()];
+            let other = &banks[cluster.leader()];
             assert_eq!(
                 unless_busy(|| other.transfer(id + 10, Begin::Immediate, || Ok(()))),
                 Ok(())
@@ -121,7 +122,7 @@ impl Drop for SetOnDrop<'_> {
 }
 
 pub(crate) fn concurrent_writers<B: Bank>() {
-    let (nodes, banks) = start_migrated::<B>();
+    let (cluster, banks) = start_migrated::<B>();
     let next_id = AtomicI64::new(0);
     let commits = [(); 3].map(|()| AtomicUsize::new(0));
     let is_stopped = [(); 3].map(|()| AtomicBool::new(false));
@@ -163,11 +164,11 @@ pub(crate) fn concurrent_writers<B: Bank>() {
             }
         }
         wait_for_commits();
-        nodes.hand_over();
+        cluster.hand_over();
         wait_for_commits();
-        let leader = nodes.leader();
+        let leader = cluster.leader();
         is_stopped[leader].store(true, Relaxed);
-        nodes.stop(leader);
+        cluster.stop(leader);
         wait_for_commits();
         drop(done);
         let results = writers.into_iter().map(|writer| writer.join());
@@ -189,4 +190,11 @@ pub(crate) fn concurrent_writers<B: Bank>() {
             }
         }
     }
+}
+
+/// Starts three nodes, and returns them with a pool on each.
+fn start<B: Bank>() -> (Cluster, Vec<B>) {
+    let cluster = Cluster::start(3, |node| node);
+    let names = cluster.register(dq_sqlite::Options::new().group_commit(B::HAS_GROUP_COMMIT));
+    (cluster, names.iter().map(|vfs| B::connect(vfs)).collect())
 }

@@ -473,7 +473,7 @@ fn local_queue_keeps_the_busy_timeout() {
 
 #[test]
 fn writers_keep_their_commits_through_changes_of_leader() {
-    let mut cluster = Cluster::start(3, |node| node);
+    let cluster = Cluster::start(3, |node| node);
     run(&cluster.open(0, "d"), "CREATE TABLE t (n)");
     let dbs = Vec::from_iter((0..12).map(|at| cluster.open_with(1 + at % 2, "d", GROUP_COMMIT)));
     let (results, is_done) = (Mutex::new(Vec::new()), Mutex::new(false));

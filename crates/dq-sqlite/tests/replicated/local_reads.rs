@@ -21,7 +21,7 @@ fn take_turns(cluster: &Cluster) {
 
 #[test]
 fn local_reads_see_their_nodes_writes_and_need_no_leader() {
-    let mut cluster = Cluster::start(2, |node| node);
+    let cluster = Cluster::start(2, |node| node);
     take_turns(&cluster);
     cluster.stop(0);
     let db = cluster.open_with(1, "db", "&dq_reads=local");

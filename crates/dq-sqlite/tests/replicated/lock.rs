@@ -63,7 +63,7 @@ fn caller_after_a_change_of_leader_waits_for_the_holder() {
 }
 
 fn lose_leader(is_waiting_before: bool) {
-    let mut cluster = Cluster::start(3, |node| node);
+    let cluster = Cluster::start(3, |node| node);
     let nodes = [1, 2].map(|index| cluster.node(index).clone());
     let is_taken = AtomicBool::new(false);
     thread::scope(|scope| {
@@ -189,7 +189,7 @@ fn lock_on_a_full_disk_allows_only_reads() {
 
 #[test]
 fn waiting_call_ends_with_its_node() {
-    let mut cluster = Cluster::start(3, |node| node);
+    let cluster = Cluster::start(3, |node| node);
     let _guard = dq_sqlite::lock(cluster.node(0), "db").unwrap();
     let node = cluster.node(2).clone();
     let waiter = thread::spawn(move || dq_sqlite::lock(&node, "db").map(drop));

@@ -1,5 +1,8 @@
 //! rusqlite on clusters of embedded nodes.
 
+#[path = "../common/cluster.rs"]
+mod common;
+
 mod cluster;
 mod confirmation;
 mod damage;
@@ -187,7 +190,7 @@ fn slow_transaction_keeps_its_lock() {
 
 #[test]
 fn connections_recover_on_the_new_leader() {
-    let mut cluster = Cluster::start(3, |node| node);
+    let cluster = Cluster::start(3, |node| node);
     let (open, idle) = (cluster.open(1, "d"), cluster.open(2, "d"));
     let on_stopped = cluster.open(0, "d");
     run(&idle, "CREATE TABLE t (n); INSERT INTO t VALUES (1)");

@@ -44,7 +44,7 @@ pub(crate) fn logged(text: &str, act: impl FnOnce()) -> usize {
 
 #[test]
 fn options_apply_unless_the_uri_overrides_them() {
-    let mut cluster = Cluster::start(2, |node| node);
+    let cluster = Cluster::start(2, |node| node);
     let options = Options::new()
         .immediate(true)
         .reads(Reads::Local)

@@ -2,7 +2,7 @@
 
 use std::io;
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use dq_blackbox::proxy::Proxy;
 use dq_client::internals::pages::{PageClient, PageSession};
@@ -194,7 +194,7 @@ fn holder_resumes_on_the_next_leader_unless_cancelled_or_overtaken() {
 
 #[test]
 fn read_moves_to_another_node_and_never_sees_newer_pages() {
-    let mut cluster = Cluster::start(3, |node| node);
+    let cluster = Cluster::start(3, |node| node);
     let pool = cluster.node(0).pool("d");
     pool.execute(TABLES, ()).unwrap();
     let mut reader = client(&cluster, 2).reader("d");

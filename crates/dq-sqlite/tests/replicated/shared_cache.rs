@@ -66,7 +66,7 @@ fn every_session_learns_that_the_database_was_replaced() {
 #[test]
 fn writer_reads_from_its_own_node_unless_that_lags_or_fails() {
     // The leader would promote the spare again, which would then no longer lag.
-    let mut cluster = Cluster::start(3, |node| node.roles(None));
+    let cluster = Cluster::start(3, |node| node.roles(None));
     let pool = cluster.node(0).pool("d");
     pool.execute(TABLE, ()).unwrap();
     let store = |node| MemStore::new([cluster.node(node).address()]);

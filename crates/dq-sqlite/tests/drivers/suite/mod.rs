@@ -1,16 +1,15 @@
 //! The scenarios, and what they need from a driver.
 
+#[path = "../../common/cluster.rs"]
 mod cluster;
 mod network;
 pub(crate) mod scenarios;
 mod service;
-mod voters;
+mod small_disk;
 mod with_rusqlite;
 
-use std::time::{Duration, Instant};
-
-/// Only ends a test that hangs.
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(120);
+pub(crate) use cluster::TIMEOUT;
+use cluster::retry;
 
 pub(crate) const INSERT: &str = "INSERT INTO entry (id) VALUES (?)";
 pub(crate) const INSERT_RETURNING: &str = "INSERT INTO entry (id) VALUES (?) RETURNING id";
@@ -63,19 +62,6 @@ pub(crate) trait Session {
 
     /// Runs a transaction, which is nested if one is open.
     fn transaction(&mut self, body: Body<'_>) -> Result;
-}
-
-/// Repeats `attempt` until it succeeds.
-#[track_caller]
-fn retry<T, E: std::fmt::Debug>(mut attempt: impl FnMut() -> std::result::Result<T, E>) -> T {
-    let began = Instant::now();
-    loop {
-        match attempt() {
-            Ok(value) => return value,
-            Err(error) => assert!(began.elapsed() < TIMEOUT, "timeout: {error:?}"),
-        }
-        std::thread::sleep(Duration::from_millis(20));
-    }
 }
 
 /// Defines a test of this driver for each scenario.

@@ -20,10 +20,12 @@ use std::time::Duration;
 use dq_server::Node;
 use dq_sqlite::{NOT_DONE, OUTCOME_UNKNOWN, Options, Reads};
 
-use super::cluster::{Cluster, SmallDisk};
-use super::retry;
+use super::cluster::Cluster;
+use super::network::Networked;
 use super::service::Request::{self, *};
 use super::service::{Connect, Service, create_database, register};
+use super::small_disk::SmallDisk;
+use super::{TIMEOUT, retry};
 
 const FULL: i32 = 13;
 /// `SQLITE_PERM`.
@@ -43,6 +45,16 @@ fn each<T: Sync>(items: &[T], work: impl Fn(&T) + Sync) {
     });
 }
 
+/// Returns the leader or a follower, and another node.
+fn pick(nodes: &[Node], leads: bool) -> (&Node, &Node) {
+    for node in nodes {
+        node.wait_ready(TIMEOUT).unwrap();
+    }
+    let fits = |node: &Node| node.status().is_some_and(|it| it.leading == leads);
+    let index = retry(|| nodes.iter().position(fits).ok_or("no such node"));
+    (&nodes[index], &nodes[(index + 1) % nodes.len()])
+}
+
 /// A fault on one node, and what it does to the requests that are under way there.
 struct Fault<'a> {
     is_on_leader: bool,
@@ -57,14 +69,14 @@ struct Fault<'a> {
 impl Fault<'_> {
     /// Each request has a database of its own, so that all can meet the same fault. Its pool has one connection, so that
     /// the later requests get the one that has failed.
-    fn run(&self, cluster: &Cluster, connect: Connect) {
+    fn run(&self, nodes: &[Node], connect: Connect) {
         let both =
             |&(request, code)| [Options::new(), tuned()].map(|options| (request, code, options));
         let mut cases: Vec<_> = self.fails.iter().flat_map(both).collect();
         // On a busy machine, a request can meet an election or a timeout instead. Its result has to be true all the
         // same, and it runs again until it has met the intended error.
         retry(|| {
-            let (node, other) = cluster.pick(self.is_on_leader);
+            let (node, other) = pick(nodes, self.is_on_leader);
             let open = |&(_, _, options): &_| {
                 let database = create_database(node);
                 let driver = connect(&register(node, &database, options), 1);
@@ -122,14 +134,14 @@ fn interrupt<'a>(
 
 /// Another instance commits while this one is cut off in the middle of a transaction.
 pub(crate) fn lost_lock(connect: Connect) {
-    let cluster = Cluster::start(3);
+    let network = Networked::start();
     for is_on_leader in [false, true] {
         let fault = Fault {
             is_on_leader,
             begin: &|node, other, services| {
-                cluster.cut_off(node);
+                network.cut_off(node);
                 each(services, |service| service.write_through(other));
-                cluster.heal();
+                network.heal();
             },
             end: &|| (),
             fails: &[
@@ -139,18 +151,18 @@ pub(crate) fn lost_lock(connect: Connect) {
                 (Upgrade, None),
             ],
         };
-        fault.run(&cluster, connect);
+        fault.run(network.cluster.nodes(), connect);
     }
 }
 
 /// The instance stays cut off until its requests have timed out.
 pub(crate) fn unknown_outcome(connect: Connect) {
-    let cluster = Cluster::start(3);
+    let network = Networked::start();
     for is_on_leader in [false, true] {
         let fault = Fault {
             is_on_leader,
-            begin: &|node, _, _| cluster.cut_off(node),
-            end: &|| cluster.heal(),
+            begin: &|node, _, _| network.cut_off(node),
+            end: &|| network.heal(),
             fails: &[
                 (Commit, Some(OUTCOME_UNKNOWN)),
                 (Immediate, Some(OUTCOME_UNKNOWN)),
@@ -160,7 +172,7 @@ pub(crate) fn unknown_outcome(connect: Connect) {
                 (Autocommit, None),
             ],
         };
-        fault.run(&cluster, connect);
+        fault.run(network.cluster.nodes(), connect);
     }
 }
 
@@ -183,13 +195,13 @@ pub(crate) fn full_disk(connect: Connect) {
         end: &|| disk.free(),
         fails: &requests.map(|request| (request, Some(FULL))),
     };
-    fault.run(&disk.cluster, connect);
+    fault.run(&disk.nodes, connect);
 }
 
 /// `RETURNING` outside a transaction is refused, unless the option is turned off.
 pub(crate) fn strict_returning(connect: Connect) {
-    let cluster = Cluster::start(1);
-    let node = &cluster.nodes[0];
+    let cluster = Cluster::start(1, |node| node);
+    let node = cluster.node(0);
     for is_strict in [false, true] {
         let database = create_database(node);
         let path = register(node, &database, tuned().strict_returning(is_strict));
@@ -220,8 +232,9 @@ pub(crate) fn partitions_under_load(connect: Connect) {
         Autocommit,
     ];
     let cuts = std::env::var("DQ_PARTITIONS").map_or(3, |count| count.parse().unwrap());
-    let cluster = Cluster::start(3);
-    let database = create_database(&cluster.nodes[0]);
+    let network = Networked::start();
+    let nodes = network.cluster.nodes();
+    let database = create_database(&nodes[0]);
     // Without group commit, the writers of a process pass the lock on in another way.
     let options = [tuned(), Options::new(), tuned()];
     let open = |(node, options)| {
@@ -232,7 +245,7 @@ pub(crate) fn partitions_under_load(connect: Connect) {
             AtomicUsize::new(0),
         )
     };
-    let instances: Vec<_> = cluster.nodes.iter().zip(options).map(open).collect();
+    let instances: Vec<_> = nodes.iter().zip(options).map(open).collect();
     let await_commits = |except: Option<u64>| {
         for (node, _, commits) in instances.iter().filter(|it| Some(it.0.id()) != except) {
             let goal = commits.load(Relaxed) + 10;
@@ -263,10 +276,10 @@ pub(crate) fn partitions_under_load(connect: Connect) {
             }
         }
         await_commits(None);
-        for node in cluster.nodes.iter().cycle().take(cuts) {
-            cluster.cut_off(node);
+        for node in nodes.iter().cycle().take(cuts) {
+            network.cut_off(node);
             await_commits(Some(node.id()));
-            cluster.heal();
+            network.heal();
             await_commits(None);
         }
     });

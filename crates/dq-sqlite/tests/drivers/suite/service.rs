@@ -8,7 +8,7 @@ use std::time::Duration;
 use dq_server::Node;
 use dq_sqlite::{OUTCOME_UNKNOWN, Options};
 
-use super::{Driver, Result, Session, retry};
+use super::{Driver, Result, Session, cluster, retry};
 
 /// [`Driver::connect`].
 pub(crate) type Connect = fn(&str, u32) -> Box<dyn Driver>;
@@ -69,10 +69,8 @@ pub(super) fn create_database(node: &Node) -> String {
 
 /// Registers a VFS, and returns the path of a database in it.
 pub(super) fn register(node: &Node, database: &str, options: Options) -> String {
-    let vfs = format!("dq{}", unique());
     // A partition has to outlast this to leave an outcome unknown.
-    let options = options.timeout(Duration::from_secs(3));
-    options.register_as(node, &vfs).unwrap();
+    let vfs = cluster::register(node, options.timeout(Duration::from_secs(3)));
     format!("{database}?vfs={vfs}")
 }
 
