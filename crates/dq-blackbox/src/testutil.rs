@@ -499,7 +499,9 @@ impl Sql for Pool {
 /// # Errors
 /// The directory cannot be written, or the build fails; then the error is the compiler's output.
 pub fn build_go(go: &Path, name: &str, directory: &Path) -> io::Result<PathBuf> {
-    build_go_with(Command::new(go).arg("build"), name, directory)
+    // Optimising a bundled SQLite takes much longer than the tests do.
+    let mut build = Command::new(go);
+    build_go_with(build.arg("build").env("CGO_CFLAGS", "-O0"), name, directory)
 }
 
 /// The same for a program that uses only the client of go-dqlite, which needs no C library.

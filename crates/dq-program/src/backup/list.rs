@@ -222,3 +222,12 @@ pub(super) fn latest(
     }
     bail!("{store} has no good backup: {advice}")
 }
+
+#[cfg(all(test, not(feature = "s3")))]
+mod tests {
+    #[test]
+    fn bucket_is_a_usage_error_without_s3() {
+        let refusal = super::supported("s3://key:hidden@bucket").unwrap_err();
+        assert!(!refusal.contains("hidden"), "{refusal}");
+    }
+}

@@ -1,6 +1,6 @@
 //! Black-box tests of `dq-server`, with a module per subject. The slow ones are in `dq-blackbox`.
 //!
-//! Tests that need root or a system package are ignored, and `scripts/test system` runs them.
+//! `scripts/test system` runs them all. For `cargo test`, those that need root or a system package are ignored.
 
 mod access;
 mod backup;
@@ -12,7 +12,6 @@ mod certificates;
 mod check;
 mod checkpoints;
 mod client_async;
-mod client_failover;
 mod cluster;
 #[cfg(target_os = "linux")]
 mod cold_pages;

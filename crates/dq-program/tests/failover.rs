@@ -1,4 +1,6 @@
 //! The pool, HTTP and the shell when the leader of three nodes goes silent: none of them waits for a timeout.
+//!
+//! These have a binary of their own, so that the default part of `scripts/test` need not compile all of `program`.
 
 use std::io::Write;
 use std::process::Stdio;
