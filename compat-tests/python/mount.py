@@ -148,10 +148,21 @@ def archives():
         assert not shell(command), command
 
 
+def pause(node):
+    """SIGSTOP reaches one thread, and the others keep running until that one is scheduled."""
+    os.kill(int(node), signal.SIGSTOP)
+    while True:
+        # A thread may end meanwhile.
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+            if all(") T " in task.read_text() for task in Path(f"/proc/{node}/task").glob("*/stat")):
+                return
+        time.sleep(0.01)
+
+
 def lost_commit(node, mode):
     db = connect("app.db", f"CREATE TABLE IF NOT EXISTS t (x); PRAGMA journal_mode={mode}")
     cursor = db.execute("INSERT INTO t VALUES (1), (2) RETURNING x")
-    os.kill(int(node), signal.SIGSTOP)
+    pause(node)
     # This commits, and drops the result.
     cursor.close()
     print("acknowledged", flush=True)
@@ -290,7 +301,7 @@ def many_waiters(node):
     """More connections wait for the node than the mount has threads."""
     dbs = [connect("app.db", "CREATE TABLE IF NOT EXISTS t (x)", check_same_thread=False) for _ in range(50)]
     with open("notes.txt", "wb", buffering=0) as notes, ThreadPoolExecutor(len(dbs)) as pool:
-        os.kill(int(node), signal.SIGSTOP)
+        pause(node)
         inserts = [pool.submit(db.execute, "INSERT INTO t VALUES (1)") for db in dbs]
         time.sleep(0.5)
         # Without a free thread, this would return only after an insert has timed out.
