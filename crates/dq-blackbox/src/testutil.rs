@@ -492,6 +492,21 @@ impl Sql for Pool {
     }
 }
 
+/// Returns whether `bytes` contain `part`. A search in unoptimised Rust would take seconds for a node's files.
+#[expect(unsafe_code, reason = "the C library has a search that is compiled already")]
+pub fn has_bytes(bytes: &[u8], part: &[u8]) -> bool {
+    // SAFETY: both pointers are valid for their lengths.
+    let found = unsafe {
+        libc::memmem(
+            bytes.as_ptr().cast(),
+            bytes.len(),
+            part.as_ptr().cast(),
+            part.len(),
+        )
+    };
+    !found.is_null()
+}
+
 /// Builds the Go program in `go/NAME` with the compiler `go`, and returns its path in `directory`.
 ///
 /// The program appears there atomically, so other tests and processes may build or run it meanwhile.
@@ -523,7 +538,11 @@ fn build_go_with(build: &mut Command, name: &str, directory: &Path) -> io::Resul
     let own = tempfile::Builder::new()
         .prefix(&format!("{name}-"))
         .tempdir_in(directory)?;
-    let built = own.path().join(name);
+    let (built, program) = (own.path().join(name), directory.join(name));
+    // The compiler then finds it up to date, instead of linking it again for each test.
+    if program.exists() {
+        std::fs::hard_link(&program, &built)?;
+    }
     let (succeeds, text) = build
         .args(["-buildvcs=false", "-mod=readonly", "-o"])
         .arg(&built)
@@ -533,7 +552,6 @@ fn build_go_with(build: &mut Command, name: &str, directory: &Path) -> io::Resul
     if !succeeds {
         return Err(io::Error::other(text));
     }
-    let program = directory.join(name);
     std::fs::rename(built, &program)?;
     Ok(program)
 }

@@ -21,7 +21,7 @@ const LIMIT: Duration = Duration::from_secs(240);
 fn files_with_value(server: &Server) -> Vec<String> {
     let dir = server.data_dir();
     // A running node may delete a file at any time.
-    let has = |bytes: Vec<u8>| bytes.windows(VALUE.len()).any(|it| it == VALUE.as_bytes());
+    let has = |bytes: Vec<u8>| dq_blackbox::testutil::has_bytes(&bytes, VALUE.as_bytes());
     let names = directory::names(&dir).into_iter();
     names
         .filter(|name| fs::read(dir.join(name)).is_ok_and(has))

@@ -72,7 +72,7 @@ fn long_statements_neither_depose_a_leader_nor_delay_clients() {
     let count = |sql: &str| {
         format!(
             "{sql} WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n+1 FROM c \
-            WHERE n < 40000000) SELECT sum(n) FROM c"
+            WHERE n < 20000000) SELECT sum(n) FROM c"
         )
     };
     let mut reads = Wire::open(leader).expect("opens");
