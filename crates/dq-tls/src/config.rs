@@ -568,11 +568,12 @@ impl Files {
     fn load(&self, previous: Option<&Loaded>) -> Result<Loaded, TlsError> {
         let paths = [&self.certificate, &self.key, &self.authorities].map(PathBuf::as_path);
         let read_pem = || Credentials::read(paths);
+        let rotation = previous.map_or_default(|it| it.credentials.rotation.clone());
         let credentials = match &self.source {
             Source::Pem => read_pem(),
-            Source::Secret(secret) => secret.credentials(&self.hosts),
+            Source::Secret(secret) => secret.credentials(&self.hosts, &rotation),
             Source::SecretFile => match Content::read(paths[0], previous.is_some())? {
-                Content::Secret(secret) => secret.credentials(&self.hosts),
+                Content::Secret(secret) => secret.credentials(&self.hosts, &rotation),
                 Content::Issued => read_pem(),
             },
         }?;
@@ -591,6 +592,7 @@ impl Files {
             chain,
             key,
             mut trusted,
+            ..
         } = credentials.clone();
         let listed = trusted.len();
         // A peer need not present an intermediate CA that is trusted directly.

@@ -7,6 +7,7 @@ use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 use crate::config::{TlsError, at};
+use crate::rotation::Rotation;
 
 /// The parser's own errors quote the file, which may contain a private key.
 const NOT_PEM: &str =
@@ -18,6 +19,8 @@ pub(crate) struct Credentials {
     pub(crate) chain: Vec<CertificateDer<'static>>,
     pub(crate) key: Arc<PrivateKeyDer<'static>>,
     pub(crate) trusted: Vec<CertificateDer<'static>>,
+    /// Empty unless these come from secrets.
+    pub(crate) rotation: Rotation,
 }
 
 impl Credentials {
@@ -28,6 +31,7 @@ impl Credentials {
             chain: certificates(certificate)?,
             key: Arc::new(private_key(key)?),
             trusted: certificates(authorities)?,
+            rotation: Rotation::default(),
         })
     }
 }

@@ -19,6 +19,7 @@
 //!      └── connect()  handshake on a blocking socket: Session (session.rs)
 //!   certificate verification: verify.rs     error messages: explain.rs     expiry warnings: expiry.rs
 //!   key exchange: groups.rs                 open connections after a reload: trust.rs
+//!   which secret is the newer one: rotation.rs
 //! ```
 //!
 //! A client certificate may state its holder's rights ([`Peer`]), and a revocation list withdraws certificates. That list
@@ -51,6 +52,7 @@ mod files;
 mod groups;
 mod peer;
 mod revocation;
+mod rotation;
 mod secret;
 mod session;
 mod trust;

@@ -21,6 +21,7 @@ use rustls::pki_types::PrivatePkcs8KeyDer;
 
 use crate::config::{TlsError, at};
 use crate::files::Credentials;
+use crate::rotation::Rotation;
 
 const DIGITS: usize = 64;
 
@@ -44,7 +45,7 @@ const SHARED_NAME: &str = "dq";
 
 const REMEDY: &str = "create one with `dq-server secret FILE`";
 
-/// One or more secrets. The first signs, and all are trusted.
+/// One or more secrets. All are trusted, and the first one issues files.
 #[derive(Clone)]
 pub struct Secret(Vec<String>);
 
@@ -55,11 +56,10 @@ pub(crate) enum Content {
     Issued,
 }
 
-/// A new certificate, and what its holder needs beside it.
-struct Issued {
-    chain: Vec<Certificate>,
+/// A CA's certificate, and its key.
+struct Authority {
+    params: CertificateParams,
     key: KeyPair,
-    trusted: Vec<Certificate>,
 }
 
 impl Secret {
@@ -117,57 +117,103 @@ impl Secret {
         }
     }
 
-    /// Returns a certificate with these parameters, its key and the CAs, as one text in PEM.
+    /// Returns a certificate with these parameters, the CAs and its key, as one text in PEM. It depends only on the first secret,
+    /// and gives no trust to anyone who lacks that one.
     ///
     /// # Errors
     /// The parameters are invalid.
     pub fn issue(&self, params: &CertificateParams) -> Result<String, TlsError> {
-        let Issued {
-            chain,
-            key,
-            trusted,
-        } = self.sign(params).map_err(cannot_sign)?;
-        let certificates = chain.iter().chain(&trusted).map(Certificate::pem);
-        Ok(certificates.chain([key.serialize_pem()]).collect())
+        let issue = || {
+            let first = Authority::of(&self.0[0])?;
+            let (certificate, key) = first.issue(params)?;
+            let joint = self
+                .joint_authority()?
+                .map(|it| first.sign(&it))
+                .transpose()?;
+            let certificates = [Some(certificate), joint, Some(first.certificate()?)];
+            let certificates = certificates.iter().flatten().map(Certificate::pem);
+            Ok(certificates.chain([key.serialize_pem()]).collect())
+        };
+        issue().map_err(cannot_sign)
     }
 
     /// Returns the credentials of a process that holds the secret, and so may do everything. Clients such as curl check `hosts`.
-    pub(crate) fn credentials(&self, hosts: &[String]) -> Result<Credentials, TlsError> {
+    pub(crate) fn credentials(
+        &self,
+        hosts: &[String],
+        before: &Rotation,
+    ) -> Result<Credentials, TlsError> {
+        self.sign_for_holder(hosts, before).map_err(cannot_sign)
+    }
+
+    fn sign_for_holder(
+        &self,
+        hosts: &[String],
+        before: &Rotation,
+    ) -> Result<Credentials, rcgen::Error> {
         let names = [&[SHARED_NAME.to_owned()], hosts].concat();
-        let mut params = timeless(
-            CertificateParams::new(names).map_err(cannot_sign)?,
-            "secret",
-        );
+        let mut params = timeless(CertificateParams::new(names)?, "secret");
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![ServerAuth, ClientAuth];
-        let Issued {
-            chain,
-            key,
-            trusted,
-        } = self.sign(&params).map_err(cannot_sign)?;
+
+        let (mut authorities, mut trusted) = (Vec::new(), Vec::new());
+        for secret in &self.0 {
+            let authority = Authority::of(secret)?;
+            trusted.push(authority.certificate()?.into());
+            authorities.push(authority);
+        }
+        let rotation = before.with(&trusted);
+        let joint = self.joint_authority()?;
+        let (certificate, key) = joint.as_ref().unwrap_or(&authorities[0]).issue(&params)?;
+        let mut chain = vec![certificate.into()];
+        if let Some(joint) = &joint {
+            // OpenSSL tries only the first of these. Files from before the rotation need the oldest, and later ones have their own.
+            let lines = rotation.by_age.iter();
+            for line in lines.filter_map(|ca| trusted.iter().position(|it| it == ca)) {
+                chain.push(authorities[line].sign(joint)?.into());
+            }
+        }
         Ok(Credentials {
-            chain: chain.into_iter().map(Into::into).collect(),
+            chain,
             key: Arc::new(PrivatePkcs8KeyDer::from(key.serialize_der()).into()),
-            trusted: trusted.into_iter().map(Into::into).collect(),
+            trusted,
+            rotation,
         })
     }
 
-    fn sign(&self, params: &CertificateParams) -> Result<Issued, rcgen::Error> {
-        let (own, own_key) = authority(&self.0[0])?;
+    /// Returns the CA of those who have all of these secrets, if there are several. Each secret vouches for it, so a peer needs only
+    /// one. If a secret vouched for another, that signature would keep the other one valid after its withdrawal.
+    fn joint_authority(&self) -> Result<Option<Authority>, rcgen::Error> {
+        let sorted = BTreeSet::from_iter(self.0.iter().map(String::as_str));
+        let joint = (sorted.len() > 1).then(|| Authority::of(&String::from_iter(sorted)));
+        joint.transpose()
+    }
+}
+
+impl Authority {
+    /// Ed25519 signatures are deterministic, so every machine gets the same certificate from this.
+    fn of(secret: &str) -> Result<Authority, rcgen::Error> {
+        let key = KeyPair::try_from([&KEY_PREFIX[..], &derive(secret, "authority")].concat())?;
+        let name = format!("{AUTHORITY}{}", hex(&derive(secret, "name")[..4]));
+        let mut params = timeless(CertificateParams::default(), &name);
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
+        Ok(Authority { params, key })
+    }
+
+    fn certificate(&self) -> Result<Certificate, rcgen::Error> {
+        self.params.self_signed(&self.key)
+    }
+
+    fn sign(&self, other: &Authority) -> Result<Certificate, rcgen::Error> {
+        (other.params).signed_by(&other.key, &Issuer::from_params(&self.params, &self.key))
+    }
+
+    /// Returns a certificate for a new key.
+    fn issue(&self, params: &CertificateParams) -> Result<(Certificate, KeyPair), rcgen::Error> {
         let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
-        let mut chain = vec![params.signed_by(&key, &Issuer::from_params(&own, &own_key))?];
-        let mut trusted = vec![own.self_signed(&own_key)?];
-        for secret in &self.0[1..] {
-            // This gets us accepted by those who have only the older secret.
-            let (older, older_key) = authority(secret)?;
-            chain.push(own.signed_by(&own_key, &Issuer::from_params(&older, &older_key))?);
-            trusted.push(older.self_signed(&older_key)?);
-        }
-        Ok(Issued {
-            chain,
-            key,
-            trusted,
-        })
+        let issuer = Issuer::from_params(&self.params, &self.key);
+        Ok((params.signed_by(&key, &issuer)?, key))
     }
 }
 
@@ -235,16 +281,6 @@ pub(crate) fn is_from_secret(certificate: &[u8]) -> bool {
     })
 }
 
-/// Ed25519 signatures are deterministic, so every machine gets the same certificate from these.
-fn authority(secret: &str) -> Result<(CertificateParams, KeyPair), rcgen::Error> {
-    let key = KeyPair::try_from([&KEY_PREFIX[..], &derive(secret, "authority")].concat())?;
-    let name = format!("{AUTHORITY}{}", hex(&derive(secret, "name")[..4]));
-    let mut params = timeless(CertificateParams::default(), &name);
-    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
-    Ok((params, key))
-}
-
 fn derive(secret: &str, purpose: &str) -> [u8; 32] {
     let key = Salt::new(HKDF_SHA256, b"dq secret 1").extract(secret.as_bytes());
     let (purpose, mut bytes) = ([purpose.as_bytes()], [0; 32]);
@@ -276,6 +312,8 @@ fn hex(bytes: &[u8]) -> String {
 
 #[cfg(test)]
 mod tests {
+    use rustls::pki_types::{CertificateDer, UnixTime};
+
     use super::*;
 
     fn parse(text: &str) -> Result<Vec<String>, String> {
@@ -317,10 +355,30 @@ mod tests {
         }
     }
 
+    /// Whoever connects to a node can keep its certificates, and present them later.
+    #[test]
+    fn no_certificate_keeps_a_withdrawn_secret_valid() {
+        let [new, old] = [(); 2].map(|()| Secret::generate().unwrap());
+        let holder = |text: &str| {
+            let secret = Secret::parse(text, Path::new("FILE")).unwrap();
+            secret.credentials(&[], &Rotation::default()).unwrap()
+        };
+        let admits = |secret: &str, own: &Credentials, shown: &[CertificateDer<'static>]| {
+            let verifier = crate::TlsConfig::from_secret(secret).unwrap().verifier();
+            (verifier.check_client_chain(&own.chain[0], shown, UnixTime::now())).is_ok()
+        };
+        for both in [format!("{new} {old}"), format!("{old} {new}")] {
+            let node = holder(&both);
+            assert!(admits(&new, &node, &node.chain) && admits(&old, &node, &node.chain));
+            assert!(!admits(&new, &holder(&old), &node.chain));
+            assert!(!admits(&old, &holder(&new), &node.chain));
+        }
+    }
+
     /// A change would split every cluster at its upgrade. The input is no valid secret.
     #[test]
     fn derivation_matches_the_specification() {
-        let (params, key) = authority(&"0".repeat(DIGITS)).unwrap();
+        let Authority { params, key } = Authority::of(&"0".repeat(DIGITS)).unwrap();
         let name = params.distinguished_name.get(&DnType::CommonName);
         assert_eq!(name, Some(&"dq secret a362cb3f".into()));
         assert_eq!(

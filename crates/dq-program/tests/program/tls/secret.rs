@@ -261,6 +261,74 @@ fn rotation_needs_no_restart_and_ends_the_old_connections() {
     });
 }
 
+/// Issues `NAME.pem` from a file of secrets.
+fn issue(dir: &TempDir, name: &str, from: &Path) -> PathBuf {
+    let mut issue = dq_server(["cert", "client", name, "--write=db", &option(from)]);
+    issue.current_dir(dir).succeeds();
+    dir.path().join(format!("{name}.pem"))
+}
+
+fn admits(config: Config, server: &Server) -> bool {
+    let cluster = Cluster::new(config, testutil::store([server]));
+    cluster.describe(server.address()).is_ok()
+}
+
+#[test]
+fn file_from_a_rotation_trusts_no_node_with_only_the_old_secret() {
+    let dir = TempDir::new().unwrap();
+    let (old, new) = (new_secret(), new_secret());
+    let both = format!("{new}{old}");
+    let issued = issue(&dir, "app", &write(&dir, "issuer", &both));
+    for (secrets, is_trusted) in [(&both, true), (&new, true), (&old, false)] {
+        let server = start(Kind::Dq, options(1, &write(&dir, "secret", secrets)));
+        // The client's own check fails first, and it sends nothing.
+        let tls = TlsConfig::from_secret_file(&issued).unwrap();
+        let socket = std::net::TcpStream::connect(server.address()).unwrap();
+        let handshake = tls.connect(server.address(), socket, |_| Ok(()), TIMEOUT);
+        assert_eq!(handshake.is_ok(), is_trusted);
+        assert_eq!(admits(with_file(&issued), &server), is_trusted);
+    }
+}
+
+/// Unlike Go and rustls, OpenSSL tries only one of the intermediates that have the same name.
+#[test]
+#[ignore = "needs curl"]
+fn openssl_accepts_a_node_throughout_a_rotation() {
+    needs!("curl");
+    for is_appended in [false, true] {
+        let dir = TempDir::new().unwrap();
+        let (old, new, http) = (new_secret(), new_secret(), free_address().unwrap());
+        let file = write(&dir, "secret", &old);
+        let server = start(Kind::Dq, options(1, &file).with(&["--http", &http]));
+        let connects = |issued: &Path| {
+            let mut curl = std::process::Command::new("curl");
+            curl.args(["-fsS", "--noproxy", "*", &format!("https://{http}/livez")]);
+            curl.arg("--cert").arg(issued).arg("--cacert").arg(issued);
+            curl.outcome().0
+        };
+        let before = issue(&dir, "before", &file);
+        wait_for("HTTP is served", || connects(&before));
+        if is_appended {
+            write(&dir, "secret", &format!("{old}{new}"));
+            wait_for("it has the new secret", || {
+                admits(with_secret(&new), &server)
+            });
+            assert!(connects(&before));
+        }
+        write(&dir, "secret", &format!("{new}{old}"));
+        wait_for("it has the new secret", || {
+            admits(with_secret(&new), &server)
+        });
+        let during = issue(&dir, "during", &file);
+        assert!(connects(&before) && connects(&during));
+        write(&dir, "secret", &new);
+        wait_for("it has lost the old secret", || {
+            !admits(with_secret(&old), &server)
+        });
+        assert!(!connects(&before) && connects(&during));
+    }
+}
+
 #[test]
 fn secret_is_withdrawn_even_by_a_file_that_all_users_can_read() {
     let dir = TempDir::new().unwrap();
