@@ -29,11 +29,15 @@ use crate::verify::{MemberHosts, OptionalCertificate, Verifier};
 /// Minimum interval between checks for changed files.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
+/// How long a file of secrets may be unusable before that counts as a failed withdrawal, and not as an edit in progress.
+const RELOAD_GRACE: Duration = Duration::from_secs(30);
+
 /// The credentials of a node or client: the cluster's secret, or a certificate with its private key and the trusted CAs.
 ///
 /// The files are checked when a connection starts, at most once a second. Changed files are reloaded and apply to new
 /// connections. If they are invalid, for example because only one of them has been replaced so far, the old ones stay
-/// in use and the reason is logged. A new revocation list takes effect even then.
+/// in use and the reason is logged. A new revocation list takes effect even then. If a file of secrets stays unusable for 30 s after a
+/// new first secret was added to it, a node admits clients only with that one.
 #[derive(Clone)]
 pub struct TlsConfig(Arc<Shared>, Plain);
 
@@ -56,6 +60,8 @@ struct State {
     /// The state of the files that a warning was last logged for. They are still retried, because a certificate may
     /// become valid later.
     refused: Option<(Fingerprint, String)>,
+    /// Since when every reload has failed.
+    failing_since: Option<Instant>,
     checked_at: Instant,
     expiry: ExpiryTracker,
 }
@@ -256,6 +262,7 @@ impl TlsConfig {
             loaded,
             fingerprint,
             refused: None,
+            failing_since: None,
             checked_at: Instant::now(),
         };
         let state = Mutex::new(state);
@@ -354,23 +361,32 @@ impl TlsConfig {
         };
         let (verifier, name) = (self.verifier(), peer::name(own));
         let since = UnixTime::now();
-        if self.trust().withdraws_chain(chain, since) {
+        let trust = self.trust();
+        if trust.withdraws_chain(chain, since) {
             let why = format!("the certificate of {name:?} has been revoked");
             return Err(TlsError(why));
         }
+        let is_member_only = trust.excludes_as_client(chain, since);
+        let rights = if is_member_only {
+            Rights::none()
+        } else {
+            peer::stated_rights(own)?.unwrap_or_else(Rights::all)
+        };
         Ok(Some(Peer {
             name: name.into(),
-            rights: Arc::new(peer::stated_rights(own)?.unwrap_or_else(Rights::all)),
+            rights: Arc::new(rights),
+            is_member_only,
             is_node: verifier.check_node(chain, since).is_ok(),
             chain: chain.into(),
             since,
         }))
     }
 
-    /// Returns whether a peer's certificate has been revoked, or its CA or secret has been removed.
+    /// Returns whether a client's certificate has been revoked, or its CA or secret no longer admits clients.
     #[doc(hidden)]
     pub fn is_revoked(&self, peer: &Peer) -> bool {
-        self.trust().withdraws_chain(&peer.chain, peer.since)
+        let (trust, chain) = (self.trust(), &peer.chain);
+        trust.withdraws_chain(chain, peer.since) || trust.excludes_as_client(chain, peer.since)
     }
 
     /// Returns whom the current files admit. Each reload creates a new value.
@@ -414,6 +430,18 @@ impl TlsConfig {
         self.state().refused.as_ref().map(|(_, why)| why.clone())
     }
 
+    /// Returns whether the secrets have failed to reload for so long that an operator has to act.
+    #[doc(hidden)]
+    pub fn is_reload_overdue(&self) -> bool {
+        self.state().is_overdue()
+    }
+
+    /// Returns whether clients therefore need the first secret.
+    #[doc(hidden)]
+    pub fn is_closed_to_old_secrets(&self) -> bool {
+        self.loaded().credentials.rotation.is_closed
+    }
+
     /// Returns the most recent valid content of the files.
     fn loaded(&self) -> Arc<Loaded> {
         Arc::clone(&self.state().loaded)
@@ -427,7 +455,7 @@ impl TlsConfig {
             if fingerprint != state.fingerprint {
                 state.read(&self.0.files, fingerprint);
             } else {
-                state.refused = None;
+                (state.refused, state.failing_since) = (None, None);
             }
             for warning in state.expiry.warnings(SystemTime::now()) {
                 log::warn!("{warning}");
@@ -453,7 +481,7 @@ impl State {
                 self.expiry = ExpiryTracker::new(loaded.expiries.clone());
                 self.install(files, loaded);
                 self.fingerprint = fingerprint;
-                self.refused = None;
+                (self.refused, self.failing_since) = (None, None);
             }
             Err(error) => {
                 if self.refused.as_ref().is_none_or(|it| it.0 != fingerprint) {
@@ -463,7 +491,38 @@ impl State {
                     self.read_revocations(files);
                 }
                 self.refused = Some((fingerprint, error.to_string()));
+                self.failing_since.get_or_insert_with(Instant::now);
+                if self.is_overdue() {
+                    self.close_to_old_secrets(files);
+                }
             }
+        }
+    }
+
+    fn is_overdue(&self) -> bool {
+        let has_secrets = !self.loaded.credentials.rotation.by_age.is_empty();
+        has_secrets && (self.failing_since).is_some_and(|it| it.elapsed() >= RELOAD_GRACE)
+    }
+
+    /// Admits clients only with the first secret, if that is known to be the new one. The file was probably meant to withdraw the others.
+    fn close_to_old_secrets(&mut self, files: &Files) {
+        let Credentials {
+            trusted, rotation, ..
+        } = &self.loaded.credentials;
+        if rotation.is_closed || trusted.len() == 1 || !rotation.added.contains(&trusted[0]) {
+            return;
+        }
+        let mut credentials = self.loaded.credentials.clone();
+        credentials.rotation.is_closed = true;
+        match files.build(credentials, Some(&self.loaded)) {
+            Ok(closed) => {
+                let file = files.certificate.display();
+                log::error!(
+                    "{file} is still unusable, so clients are admitted only with its first secret"
+                );
+                self.install(files, closed);
+            }
+            Err(error) => log::error!("cannot withdraw the old secrets: {error}"),
         }
     }
 
@@ -627,6 +686,13 @@ impl Files {
         let mut verifier = Verifier::new(roots, trusted, &chain, self.node_name.clone(), &provider)
             .map_err(|error| at(&self.certificate, &error))?;
         peer::stated_rights(&chain[0]).map_err(|error| at(&self.certificate, &error))?;
+        if credentials.rotation.is_closed {
+            let (first, mut roots) = (credentials.trusted[0].clone(), RootCertStore::empty());
+            roots.add(first.clone()).map_err(authorities_error)?;
+            let strict = Verifier::new(roots, vec![first], &chain, None, &provider);
+            let strict = strict.map_err(|error| at(&self.certificate, &error))?;
+            verifier.for_clients = Some(Trust::only(Arc::new(strict)));
+        }
         verifier.revocations = Arc::new(revocations);
         verifier.requires_rights = self.requires_rights;
         verifier.member_hosts = Arc::clone(&self.member_hosts);
@@ -782,6 +848,40 @@ pub(crate) mod tests {
             !new.trust
                 .withdraws_chain(&old, rustls::pki_types::UnixTime::now())
         );
+    }
+
+    #[test]
+    fn unusable_file_closes_to_old_secrets_only_after_a_seen_addition() {
+        let [new, old] = [(); 2].map(|()| Secret::generate().expect("random"));
+        let (above, below) = (format!("{new} {old}"), format!("{old} {new}"));
+        for (versions, closes) in [
+            (&[&old, &above][..], true),
+            (&[&old, &below, &above], true),
+            (&[&old, &above, &above], true),
+            (&[&above], false),
+            (&[&below, &above], false),
+            (&[&old, &below], false),
+            (&[&old, &new], false),
+        ] {
+            let file = tempfile::NamedTempFile::new().expect("a file");
+            fs::write(&file, versions[0]).expect("written");
+            let tls = TlsConfig::from_secret_file(file.path()).expect("valid");
+            let change = |text: &str| {
+                fs::write(&file, text).expect("written");
+                tls.reload();
+                (tls.is_reload_overdue(), tls.is_closed_to_old_secrets())
+            };
+            for text in versions[1..]
+                .iter()
+                .map(|it| it.as_str())
+                .chain(["cut off"])
+            {
+                assert_eq!(change(text), (false, false));
+            }
+            tls.state().failing_since = Instant::now().checked_sub(RELOAD_GRACE);
+            assert_eq!(change("still cut off"), (true, closes));
+            assert_eq!(change(&above), (false, false));
+        }
     }
 
     #[test]

@@ -42,11 +42,12 @@ impl TlsConfig {
     /// Uses `DQ_SECRET`, if that is set.
     ///
     /// # Errors
-    /// Its value is not a secret.
+    /// Its value is empty, or not a secret.
     #[doc(hidden)]
     pub fn from_secret_variable() -> Result<Option<TlsConfig>, TlsError> {
         let load = |it: OsString| TlsConfig::from_named_secret(&it.to_string_lossy(), "DQ_SECRET");
-        variable("DQ_SECRET").map(load).transpose()
+        // An empty value is an error too, since that is what `DQ_SECRET=$(cat MISSPELT)` gives.
+        env::var_os("DQ_SECRET").map(load).transpose()
     }
 }
 

@@ -23,6 +23,8 @@ pub struct Peer {
     pub(crate) name: Arc<str>,
     pub(crate) rights: Arc<Rights>,
     pub(crate) is_node: bool,
+    /// Its secret no longer admits clients, so it has no rights.
+    pub(crate) is_member_only: bool,
     /// Its certificate and the intermediates.
     pub(crate) chain: Arc<[CertificateDer<'static>]>,
     /// When it has connected.

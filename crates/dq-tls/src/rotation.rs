@@ -8,7 +8,9 @@ pub(crate) struct Rotation {
     /// The oldest first. Of those that have arrived together, the lower line counts as older.
     pub(crate) by_age: Vec<CertificateDer<'static>>,
     /// Those that were the last to be added by a reload.
-    added: Vec<CertificateDer<'static>>,
+    pub(crate) added: Vec<CertificateDer<'static>>,
+    /// The file has been unusable for long, so clients need the first secret. Members may still have another.
+    pub(crate) is_closed: bool,
 }
 
 impl Rotation {
@@ -21,6 +23,7 @@ impl Rotation {
         Rotation {
             by_age: kept.chain(&new).cloned().collect(),
             added: if is_addition { new } else { self.added.clone() },
+            is_closed: false,
         }
     }
 }

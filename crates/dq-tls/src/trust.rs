@@ -7,6 +7,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use rustls::CommonState;
 use rustls::pki_types::{CertificateDer, UnixTime};
 
+use crate::peer::Peer;
 use crate::verify::Verifier;
 
 /// How many verdicts are remembered. The connections of a pool share one.
@@ -37,6 +38,29 @@ impl Trust {
             has_lost_ca,
             verdicts: Mutex::default(),
         }
+    }
+
+    /// Returns a trust that withdraws whatever this verifier does not accept.
+    pub(crate) fn only(verifier: Arc<Verifier>) -> Trust {
+        Trust {
+            verifier,
+            has_lost_ca: true,
+            verdicts: Mutex::default(),
+        }
+    }
+
+    /// Returns whether an accepted connection would now get other rights than it has.
+    pub fn changes_rights_of(&self, peer: &Peer) -> bool {
+        self.excludes_as_client(&peer.chain, peer.since) != peer.is_member_only
+    }
+
+    /// Returns whether a certificate is from an old secret, with which only members are still admitted.
+    pub(crate) fn excludes_as_client(
+        &self,
+        chain: &[CertificateDer<'static>],
+        since: UnixTime,
+    ) -> bool {
+        (self.verifier.for_clients.as_ref()).is_some_and(|it| it.withdraws_chain(chain, since))
     }
 
     /// Returns whether the peer of a connection that was made at this time is no longer admitted.

@@ -36,6 +36,7 @@ use rustls::{
 use crate::config::TlsError;
 use crate::revocation::Revocations;
 use crate::secret::is_from_secret;
+use crate::trust::Trust;
 use crate::{explain, peer};
 
 /// The minimum interval between log messages about revoked certificates.
@@ -63,6 +64,8 @@ pub(crate) struct Verifier {
     pub(crate) revocations: Arc<Revocations>,
     /// Client certificates that state no rights are rejected.
     pub(crate) requires_rights: bool,
+    /// What clients have to satisfy as well, while only members are admitted with an old secret.
+    pub(crate) for_clients: Option<Trust>,
     /// When a revoked certificate was last logged.
     logged_at: Mutex<Option<Instant>>,
 }
@@ -129,6 +132,7 @@ impl Verifier {
             provider: Arc::clone(provider),
             revocations: Arc::default(),
             requires_rights: false,
+            for_clients: None,
             logged_at: Mutex::default(),
         })
     }
@@ -374,6 +378,16 @@ impl ClientCertVerifier for Verifier {
         self.check_not_revoked(&chain)?;
         let rights = peer::stated_rights(cert).map_err(|error| rejected(cert, &error))?;
         let is_node = || self.check_node(&chain, now).is_ok() && self.is_meant_for_node(cert);
+        if let Some(trust) = &self.for_clients
+            && trust.withdraws_chain(
+                &Vec::from_iter(chain.iter().map(|it| it.clone().into_owned())),
+                now,
+            )
+            && !is_node()
+        {
+            // As if its secret had been removed.
+            return Err(CertificateError::ApplicationVerificationFailure.into());
+        }
         if self.requires_rights && rights.is_none() && !is_node() {
             let why = "it states no rights, which this node requires: issue it again with dq: URIs or, if it is \
                        for a node, with the node's names and extendedKeyUsage=serverAuth,clientAuth";

@@ -151,6 +151,15 @@ pub struct HostReport {
     /// Why the node cannot use its changed secret or certificates, so that it still accepts the old ones.
     #[prost(string, optional, tag = "15")]
     pub reload_failure: Option<String>,
+    /// Whether its secrets have failed to reload for 30 s.
+    #[prost(bool, tag = "16")]
+    pub is_reload_overdue: bool,
+    /// Whether it therefore admits clients only with the first secret.
+    #[prost(bool, tag = "17")]
+    pub is_closed_to_old_secrets: bool,
+    /// Whether its password file for HTTP is invalid.
+    #[prost(bool, tag = "18")]
+    pub has_invalid_passwords: bool,
 }
 
 /// The backup options of a node. All have their default values if it makes no backups.

@@ -234,6 +234,16 @@ impl Report {
             let unknown = "wait for the election, or see the members' logs for the cause";
             steps.push(reason.unwrap_or(unknown).to_owned());
         }
+        let unusable = self
+            .members
+            .iter()
+            .filter(|seen| seen.has_unusable_credentials());
+        steps.extend(unusable.map(|seen| {
+            format!(
+                "node {} cannot reload its credentials, so see the notes below",
+                seen.member.id
+            )
+        }));
         if has_leader && self.is_backup_overdue(std::time::SystemTime::now()) {
             steps.push(
                 "the backup is overdue, so see the notes below, or the leader's log".to_owned(),

@@ -46,6 +46,10 @@ impl MemberState {
         self.node.as_ref().map(|node| node.report.has_checkpoint)
     }
 
+    fn has_unusable_credentials(&self) -> bool {
+        (self.host()).is_some_and(|it| it.is_reload_overdue || it.has_invalid_passwords)
+    }
+
     fn damaged_pages(&self) -> u64 {
         self.host().map_or(0, |host| host.damaged_pages)
     }
@@ -274,10 +278,15 @@ impl Report {
 
     pub(crate) fn exit_code(&self) -> u8 {
         let is_overdue = self.is_backup_overdue(SystemTime::now());
-        self.exit_code_of_members().max(is_overdue.into())
+        let needs_attention = is_overdue
+            || self
+                .members
+                .iter()
+                .any(MemberState::has_unusable_credentials);
+        self.exit_code_of_members().max(needs_attention.into())
     }
 
-    /// Leaves out the backups, which must not hold up a deployment or a restore.
+    /// Leaves out the backups and the credentials, which must not hold up a deployment or a restore.
     pub(crate) fn exit_code_of_members(&self) -> u8 {
         match self.leader() {
             None => 2,

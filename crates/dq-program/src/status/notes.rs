@@ -42,6 +42,7 @@ impl Report {
                 self.second_cluster(seen),
                 host.and_then(plain_connections),
                 host.and_then(old_credentials),
+                host.and_then(invalid_passwords),
             ];
             for note in of_member.into_iter().flatten() {
                 notes.push(format!("{}: {note}", name(seen)));
@@ -306,9 +307,20 @@ fn plain_connections(host: &HostReport) -> Option<String> {
 
 fn old_credentials(host: &HostReport) -> Option<String> {
     let why = host.reload_failure.as_ref()?;
-    Some(format!(
-        "it still accepts its old secret or certificates, because it cannot use the new ones: {why}"
-    ))
+    Some(if host.is_closed_to_old_secrets {
+        format!(
+            "it admits clients only with its new secret, but the old one can still act as a member, until you correct this: {why}"
+        )
+    } else {
+        format!(
+            "it still accepts its old secret or certificates, because it cannot use the new ones: {why}"
+        )
+    })
+}
+
+fn invalid_passwords(host: &HostReport) -> Option<String> {
+    let note = "its password file is invalid, so HTTP accepts no password and `*` has only `ready`: its log says what to correct";
+    host.has_invalid_passwords.then(|| note.to_owned())
 }
 
 fn old_certificate(host: &HostReport, now: SystemTime) -> Option<String> {

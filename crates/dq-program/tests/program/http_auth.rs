@@ -675,6 +675,28 @@ fn invalid_file_admits_no_password_until_it_is_corrected() {
 }
 
 #[test]
+fn invalid_file_leaves_visitors_only_the_probes() {
+    let mut users = usual_users();
+    users.push(json!({"username": "*", "perms": ["all"]}));
+    let site = Site::plain(&users);
+    let node = site.single();
+    let query = || node.sql(Anonymous, "query?db=sales", &["SELECT 1"]).status;
+    let status = || dq_server(["status", "--server", node.server.address()]).ends();
+    let stream = node.watch(Anonymous);
+
+    site.set_file(&json!(usual_users()).to_string().replace("}]", "},]"));
+    assert_closes(stream);
+    assert_eq!(query(), 401);
+    assert_eq!(node.status(Anonymous, "GET", "/readyz", ""), 200);
+    let (_, said) = wait_until(TIMEOUT, status, |(code, _)| *code == Some(1));
+    assert_contains!(said, "Needs attention", "its password file is invalid");
+
+    site.set_users(&users);
+    wait_until(TIMEOUT, query, |it| *it == 200);
+    wait_until(TIMEOUT, status, |(code, _)| *code == Some(0));
+}
+
+#[test]
 fn refusals_are_explained_counted_and_logged_without_secrets() {
     let site = Site::plain(&usual_users());
     let metrics = free_address().expect("a port");

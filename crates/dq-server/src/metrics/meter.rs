@@ -4,6 +4,7 @@
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender};
@@ -119,10 +120,7 @@ impl Meter {
 
     /// Returns whether some stored pages are known to be damaged.
     pub fn has_damaged_pages(&self) -> bool {
-        self.host
-            .damaged_pages
-            .load(std::sync::atomic::Ordering::Relaxed)
-            > 0
+        self.host.damaged_pages.load(Relaxed) > 0
     }
 
     /// Sets the state of backups that the metrics report.
@@ -139,6 +137,12 @@ impl Meter {
     /// Sets the error of the last backup for the status report. Pass `None` after a successful backup.
     pub fn set_backup_failure(&self, why: Option<String>) {
         self.host.backups().failure = why;
+        self.mailbox.send(Mail::Host(self.host.report().into()));
+    }
+
+    /// Sets whether the password file for HTTP is invalid, for the status report.
+    pub fn set_invalid_passwords(&self, is_invalid: bool) {
+        (self.host.has_invalid_passwords).store(is_invalid, Relaxed);
         self.mailbox.send(Mail::Host(self.host.report().into()));
     }
 

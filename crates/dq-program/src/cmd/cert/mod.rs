@@ -122,11 +122,12 @@ impl Client {
 
     fn secret(&self) -> Result<Option<Secret>> {
         let has_authority = Files::new(&self.leaf.ca, "ca").key.exists();
-        let variable = |name| env::var_os(name).filter(|it| !it.is_empty() && !has_authority);
-        let file = self
-            .secret_file
-            .clone()
-            .or_else(|| variable("DQ_SECRET_FILE").map(PathBuf::from));
+        let variable = |name| env::var_os(name).filter(|_| !has_authority);
+        let file = self.secret_file.clone().or_else(|| {
+            variable("DQ_SECRET_FILE")
+                .filter(|it| !it.is_empty())
+                .map(PathBuf::from)
+        });
         let secret = match (file, variable("DQ_SECRET")) {
             (Some(file), _) => Secret::read(&file),
             (None, Some(value)) => Secret::parse(&value.to_string_lossy(), "DQ_SECRET".as_ref()),

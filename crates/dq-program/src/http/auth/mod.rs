@@ -83,6 +83,8 @@ enum Identity {
 struct Caller {
     identity: Identity,
     users: Option<Arc<Users>>,
+    /// The file has become invalid since, perhaps in an edit that was meant to withdraw the permissions of `*`.
+    is_outdated: bool,
 }
 
 impl Caller {
@@ -95,8 +97,10 @@ impl Caller {
             }
             Identity::User(user) => user.grant.allows(permission, database),
         };
-        own || (self.users.as_ref())
-            .is_some_and(|users| users.everyone.allows(permission, database))
+        // Probes go on, or a typing error would take every node out of its load balancer.
+        let counts = !self.is_outdated || permission == Permission::Ready;
+        let users = self.users.as_ref().filter(|_| counts);
+        own || users.is_some_and(|users| users.everyone.allows(permission, database))
     }
 
     fn level(&self, database: &str) -> Level {
@@ -106,12 +110,8 @@ impl Caller {
             Identity::Certificate(peer) => peer.rights().is_all(),
             Identity::User(user) => user.grant.is_admin,
         };
-        if is_admin
-            || self
-                .users
-                .as_ref()
-                .is_some_and(|users| users.everyone.is_admin)
-        {
+        let users = self.users.as_ref().filter(|_| !self.is_outdated);
+        if is_admin || users.is_some_and(|users| users.everyone.is_admin) {
             Level::Admin
         } else if self.allows(Permission::Execute, database) {
             Level::Write
@@ -342,13 +342,19 @@ impl Gate {
 
     /// Returns the caller according to the current password file, or `None` if its password is no longer valid.
     fn current(&self, identity: Identity) -> Option<Caller> {
+        // In this order, since a reload that corrects the file replaces the users first.
+        let is_outdated = self.passwords.as_ref().is_some_and(|it| !it.is_valid());
         let users = self.passwords.as_ref().map(Passwords::users);
         let identity = match identity {
-            Identity::User(_) if !self.passwords.as_ref()?.is_valid() => return None,
+            Identity::User(_) if is_outdated => return None,
             Identity::User(user) => Identity::User(users.as_ref()?.successor(&user)?),
             other => other,
         };
-        Some(Caller { identity, users })
+        Some(Caller {
+            identity,
+            users,
+            is_outdated,
+        })
     }
 
     /// Returns the connection's certificate if it has been revoked.
@@ -360,10 +366,13 @@ impl Gate {
     /// Reloads the password file if it has changed or `force` is set. After any reload, including one of the TLS files,
     /// has the connections check their rights.
     pub(super) fn reload(&self, force: bool) {
-        let has_new_users = (self.passwords.as_ref()).is_some_and(|file| file.reload(force));
+        let reloaded = self.passwords.as_ref().filter(|file| file.reload(force));
+        if let Some(file) = reloaded {
+            self.meter.set_invalid_passwords(!file.is_valid());
+        }
         let tls = self.tls.as_ref().map(TlsConfig::server);
         let last = std::mem::replace(&mut *lock(&self.last_tls), tls.clone());
-        if has_new_users
+        if reloaded.is_some()
             || last
                 .zip(tls)
                 .is_some_and(|(old, new)| !Arc::ptr_eq(&old, &new))

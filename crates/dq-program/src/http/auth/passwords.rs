@@ -114,7 +114,9 @@ impl Passwords {
         match read {
             Ok(_) => log::info!("{}: reloaded", self.path.display()),
             Err(error) => {
-                log::error!("no password is accepted until its file is corrected: {error}")
+                log::error!(
+                    "no password is accepted, and `*` keeps only `ready`, until the file is corrected: {error}"
+                )
             }
         }
         true

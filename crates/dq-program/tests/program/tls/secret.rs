@@ -133,6 +133,10 @@ fn weak_or_public_secret_is_refused() {
     status()
         .env("DQ_SECRET", "hunter2")
         .fails_with("DQ_SECRET: a secret is");
+    let mut run = dq_server(["run", "--address=127.0.0.1:1", "--dir=data"]);
+    for command in [&mut status(), run.current_dir(&dir)] {
+        (command.env("DQ_SECRET", "")).fails_with("DQ_SECRET: holds no secret");
+    }
     let file = dir.path().join("secret");
     status()
         .arg(option(&file))
@@ -366,6 +370,54 @@ fn status_names_a_node_that_keeps_its_old_secret() {
     wait_for("the failure is reported", is_named);
     write(&dir, "secret", &secret);
     wait_for("the report has ended", || !is_named());
+}
+
+#[test]
+fn unusable_file_shuts_out_the_old_secrets_clients_but_not_its_members() {
+    let dir = TempDir::new().unwrap();
+    let (old, new) = (new_secret(), new_secret());
+    let files = ["1", "2"].map(|name| write(&dir, name, &old));
+    let lost = issue(&dir, "lost", &files[0]);
+    let mut servers = [0, 1].map(|at| {
+        let options = Options::quick(at as u64 + 1).latency_ms(500);
+        start(Kind::Dq, options.with(&[&option(&files[at])]))
+    });
+    let cluster = Cluster::new(with_secret(&old), testutil::store(&servers[..1]));
+    testutil::add_voters(&cluster, &servers[1..]);
+    let both = write(&dir, "both", &format!("{new}{old}"));
+    let status = || dq_server(["status", "--server", servers[0].address(), &option(&both)]).ends();
+
+    // The rotation has not reached node 2.
+    write(&dir, "1", &format!("{new}{old}"));
+    wait_for("it has the new secret", || {
+        admits(with_secret(&new), &servers[0])
+    });
+    let pool = |config| testutil::pool_with(config, &servers[..1], "db");
+    let (of_old, of_new) = (pool(with_secret(&old)), pool(with_secret(&new)));
+    let open = of_old.get().unwrap();
+    write(&dir, "1", "cut off");
+    under_load(&of_new, || {
+        wait_for("the open connection is closed", || open.is_stale());
+    });
+    drop(open);
+    assert_contains!(
+        of_old.execute("SELECT * FROM t", ()).unwrap_err(),
+        "not authorized"
+    );
+    is_refused(with_file(&lost), &servers[0], "a different secret");
+    let said = testutil::wait_until(TIMEOUT, status, |(_, said)| {
+        said.contains("act as a member")
+    });
+    assert_eq!(said.0, Some(1), "{}", said.1);
+
+    // A commit needs both voters.
+    servers[1].kill().unwrap();
+    servers[1].start_again().unwrap();
+    testutil::retry(TIMEOUT, || of_new.execute("DELETE FROM t", ()));
+
+    write(&dir, "1", &format!("{new}{old}"));
+    testutil::retry(TIMEOUT, || of_old.execute("DELETE FROM t", ()));
+    assert!(admits(with_file(&lost), &servers[0]));
 }
 
 #[test]

@@ -131,6 +131,7 @@ impl EventLoop {
         };
         let network = socket.network();
         socket.pending = Some(network);
+        socket.peer = peer.cloned().map(Box::new);
         self.pending.insert(network, id);
         self.pipes += usize::from(socket.is_pipe());
         self.sockets.insert(id, socket);

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::{Buf, Bytes};
 use dq_client::internals::pipe::{self, ClientEnd, Entrance};
-use dq_tls::{Connection, Trust};
+use dq_tls::{Connection, Peer, Trust};
 use dq_vfs::verify_spilled;
 use mio::event::Source;
 use mio::{Events, Interest, Poll, Registry, Token};
@@ -40,6 +40,8 @@ pub(crate) struct Socket {
     tls: Option<Box<Layer>>,
     /// Counts a connection without TLS to a node that has credentials.
     pub(crate) plain: Option<PlainToken>,
+    /// Who has made an accepted connection with TLS.
+    pub(crate) peer: Option<Box<Peer>>,
     queue: VecDeque<Bytes>,
     queued_bytes: usize,
     /// The token and interest that it is currently registered with.
@@ -78,6 +80,7 @@ impl Socket {
             response_bytes: 0,
             tls: tls.map(|connection| Box::new(Layer::new(connection))),
             plain: None,
+            peer: None,
             queue: VecDeque::new(),
             queued_bytes: 0,
             watched: None,
@@ -166,9 +169,10 @@ impl Socket {
         self.client().map_or(Network::LOCAL, Network::from)
     }
 
-    /// Returns whether the remote end has presented one of these certificates.
+    /// Returns whether the remote end is no longer admitted, or has to connect again for other rights.
     pub(crate) fn is_revoked(&self, trust: &Trust) -> bool {
         self.tls.as_ref().is_some_and(|tls| tls.is_revoked(trust))
+            || (self.peer.as_ref()).is_some_and(|peer| trust.changes_rights_of(peer))
     }
 
     /// Returns whether the connection uses TLS.

@@ -1,7 +1,7 @@
 //! Host health information: free disk space, certificate expiry, damaged pages and backups.
 
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use dq_os::disk::Space;
@@ -28,6 +28,7 @@ pub(crate) struct Host {
     pub repaired_pages: AtomicU64,
     /// How often a snapshot or a segment of the log was found to be damaged.
     pub damaged_files: AtomicU64,
+    pub has_invalid_passwords: AtomicBool,
 }
 
 /// The state of the backups that the host application takes, if any.
@@ -51,6 +52,7 @@ impl Host {
             damaged_pages: AtomicU64::new(0),
             repaired_pages: AtomicU64::new(0),
             damaged_files: AtomicU64::new(0),
+            has_invalid_passwords: AtomicBool::new(false),
         }
     }
 
@@ -92,7 +94,12 @@ impl Host {
             report.certificate = Some(first.file.display().to_string());
             report.certificate_expires = Some(unix_seconds(first.at));
         }
-        report.reload_failure = self.tls.as_ref().and_then(TlsConfig::reload_failure);
+        if let Some(tls) = &self.tls {
+            report.reload_failure = tls.reload_failure();
+            report.is_reload_overdue = tls.is_reload_overdue();
+            report.is_closed_to_old_secrets = tls.is_closed_to_old_secrets();
+        }
+        report.has_invalid_passwords = self.has_invalid_passwords.load(Ordering::Relaxed);
         let allows_plain = self.tls.as_ref().is_some_and(TlsConfig::allows_plain);
         report.plain_connections = allows_plain.then(|| Arc::strong_count(&self.plain) as u64 - 1);
         report.damaged_pages = self.damaged_pages.load(Ordering::Relaxed);

@@ -420,7 +420,11 @@ impl Replica {
             }
         };
         let is_first = !std::mem::replace(&mut conn.used, true);
-        if access::required(&request).is_some_and(|right| !self.require(conn, right)) {
+        // A member that has only an old secret is left without rights, and still has to replicate.
+        let is_member =
+            is_first && conn.origin.may_be_node && matches!(request, WireRequest::Connect { .. });
+        if !is_member && access::required(&request).is_some_and(|right| !self.require(conn, right))
+        {
             return;
         }
         let size = body.len();
