@@ -45,7 +45,7 @@ OLD_UNIT = "[Service]\nUser=git\nExecStart=gitea web --config /etc/gitea/app.ini
 # The examples for HAProxy and keepalived already have the addresses of the page.
 EDITOR = """#!/bin/sh -e
 case $1 in
-    *.toml) sed -i -E 's/^#address.*/address = "{address}:9000"/; s/^#(peers|tls-)/\\1/; /^secret-file/d' "$1" ;;
+    *.toml) sed -i -E 's/^#address.*/address = "{address}:9000"/; s/^#peers/peers/' "$1" ;;
     *override.conf*) cp /root/settings "$1" ;;
     *) test -s "$1" ;;
 esac
@@ -93,13 +93,14 @@ def start_plain_gitea(machine: Machine) -> None:
 
 
 def set_up(machines: list[Machine], shared: Path) -> None:
-    install, certificates, node, move_in, service, settings, address, listing = blocks("Set up three machines")
+    install, issue, node, move_in, service, settings, address, listing = blocks("Set up three machines")
     for machine in machines:
         machine.run(f"test -d /etc/gitea || tar -xf {SHARED}/settings.tar -C /etc")
         type_in(machine, install)
-    shell(f"cd {shared}; PATH=$PWD:$PATH\n{certificates}")
+    type_in(machines[0], issue)
+    machines[0].run(f"cp /etc/dq/secret /etc/dq/gitea.pem {SHARED}")
     for machine in machines:
-        machine.run(f"cd {SHARED}; cp ca.crt node.* gitea.* /etc/dq")
+        machine.run(f"cd {SHARED}; cp secret gitea.pem /etc/dq")
         type_in(machine, node)
     assert "tester" in type_in(machines[0], move_in)
     for machine in machines:

@@ -35,6 +35,10 @@ use crate::Result;
 /// The binary is the guard when it is run under this name.
 pub(crate) const NAME: &str = "dq-guard";
 
+/// The argument before the program, which says whether that inherits `DQ_SECRET`. The guard itself needs it to release the lease.
+const WITH_SECRET: &str = "with-secret";
+const WITHOUT_SECRET: &str = "without-secret";
+
 /// How long a paused program, and the processes that a program leaves behind, have between SIGTERM and SIGKILL.
 const GRACE: Duration = Duration::from_secs(5);
 
@@ -50,6 +54,8 @@ const CLUSTER: u8 = 3;
 pub(super) struct Guard {
     /// The program inherits its environment and working directory. Any arguments are those of a [`Release`].
     pub(super) command: Command,
+    /// Only a program that connects to the cluster by itself gets the secret.
+    pub(super) passes_secret: bool,
     control: Arc<Control>,
     roster: Roster,
     /// What the guard has last been told about the cluster.
@@ -87,6 +93,7 @@ impl Guard {
         let control = Arc::new(Control::new(socket)?);
         Ok(Guard {
             command,
+            passes_secret: false,
             control,
             roster,
             told: String::new(),
@@ -110,7 +117,12 @@ impl Guard {
         }
         self.control.start_sending_deadlines();
         self.tell_cluster()?;
-        let guard = self.command.arg("--").args(program).spawn();
+        let secret = if self.passes_secret {
+            WITH_SECRET
+        } else {
+            WITHOUT_SECRET
+        };
+        let guard = self.command.args(["--", secret]).args(program).spawn();
         let guard = guard.map_err(|error| format!("cannot start /proc/self/exe: {error}"))?;
         // A request to stop that the program cannot handle, because it is paused.
         let mut stop: Option<(Signal, Instant)> = None;
@@ -258,7 +270,7 @@ impl Control {
 }
 
 /// The guard's `main`. Its arguments are the socket's descriptor, the options of a [`Release`] if there is a lease, `--`,
-/// the program, and the program's arguments.
+/// [`WITH_SECRET`] or [`WITHOUT_SECRET`], the program, and the program's arguments.
 pub(crate) fn main() -> ExitCode {
     let mut arguments = std::env::args_os().skip(1);
     let descriptor = arguments.next().and_then(|it| it.to_str()?.parse().ok());
@@ -298,6 +310,7 @@ fn supervise(
     mut arguments: impl Iterator<Item = OsString>,
     cluster: &mut Vec<u8>,
 ) -> Result<Option<u8>> {
+    let passes_secret = arguments.next().is_some_and(|it| it == WITH_SECRET);
     let (Some(descriptor @ 3..), Some(program)) = (descriptor, arguments.next()) else {
         bail!("only `dq-server exec` starts {NAME}");
     };
@@ -308,7 +321,11 @@ fn supervise(
     prctl::set_child_subreaper(true)?;
     let flags = SfdFlags::SFD_CLOEXEC | SfdFlags::SFD_NONBLOCK;
     let exits = SignalFd::with_flags(&Signal::SIGCHLD.into(), flags)?;
-    let child = match spawn(Command::new(&program).args(arguments)) {
+    let mut command = Command::new(&program);
+    if !passes_secret {
+        command.env_remove("DQ_SECRET");
+    }
+    let child = match spawn(command.args(arguments)) {
         Ok(child) => child,
         Err(error) => return Ok(Some(program::report(&program, &error))),
     };

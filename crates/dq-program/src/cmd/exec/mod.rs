@@ -168,6 +168,7 @@ impl Exec {
         }
         if let Some(preload) = &preload {
             preload.start(self, fence, &mut guard.command)?;
+            guard.passes_secret = true;
         }
         if let Some(mount) = mount.as_ref().filter(|_| lease.is_some()) {
             // The previous instance may have created a database in its last second.

@@ -421,3 +421,32 @@ fn failed_commit_of_another_process_does_not_end_the_program() {
     running.send("");
     assert_eq!(running.status(), Some(0));
 }
+
+#[test]
+#[ignore = "needs root and FUSE"]
+fn only_a_preloaded_program_gets_the_secret() {
+    dq_blackbox::or_return!(volume::needs_fuse());
+    sqlite_extension();
+    let dir = TempDir::new().expect("a directory");
+    let file = dir.path().join("secret");
+    dq_server([Path::new("secret"), &file]).succeeds();
+    let secret = fs::read_to_string(&file).expect("read");
+    let server = testutil::single(&[&format!("--secret-file={}", file.display())]);
+    for (machine, gets_it) in [
+        (Machine::new("--preload", [&server]), true),
+        (Machine::new("--mount", [&server]), false),
+        (Machine::with_volume("wiki", [&server]), false),
+    ] {
+        let seen = machine
+            .exec(&[], &["env"])
+            .env("DQ_SECRET", &secret)
+            .succeeds();
+        assert_contains!(seen, "PATH=");
+        assert_eq!(
+            seen.contains(secret.trim()),
+            gets_it,
+            "{:?}",
+            machine.options
+        );
+    }
+}

@@ -43,7 +43,10 @@ fn node() -> Option<Server> {
 }
 
 impl Machine {
-    fn with_volume<'s>(name: &str, servers: impl IntoIterator<Item = &'s Server>) -> Machine {
+    pub(super) fn with_volume<'s>(
+        name: &str,
+        servers: impl IntoIterator<Item = &'s Server>,
+    ) -> Machine {
         let mut machine = Machine::new("--volume", []);
         machine.select(name, servers);
         machine
