@@ -104,6 +104,14 @@ wait "$server"
 zcat /usr/share/man/man1/dq-server-run.1.gz | grep -q DQ_BUSY_TIMEOUT_MS
 bash -c ". /usr/share/bash-completion/completions/dq-server"
 
+# An upgrade keeps the clients of a proxy, and the users that its operator has named.
+echo DQ_SERVER=127.0.0.1:9101 >/etc/default/dq-proxy
+/var/lib/dpkg/info/dq-server.postinst configure 0.11.0-1 2>&1 | grep -q "To close it"
+grep -Fqx "DQ_ALLOW_USERS=*" /etc/default/dq-proxy
+echo DQ_ALLOW_USERS=app >/etc/default/dq-proxy
+/var/lib/dpkg/info/dq-server.postinst configure 0.11.0-1
+test "$(cat /etc/default/dq-proxy)" = DQ_ALLOW_USERS=app
+
 # Programs that were built with an earlier libdqlite-dev-dq keep their library, even if no package depends on it.
 dpkg --remove --force-depends go-dqlite >/dev/null
 apt-mark auto libdqlite0-dq

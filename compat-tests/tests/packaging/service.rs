@@ -134,12 +134,21 @@ fn proxy_runs_as_its_unit_says() {
     let path = dir.path().join("notify");
     let socket = UnixDatagram::bind(&path).expect("bound");
     socket.set_read_timeout(Some(TIMEOUT)).expect("a timeout");
-    let (node, address) = (single(&[]), free_address().expect("a free port"));
+    // With credentials, it asks the kernel who connects.
+    dq_blackbox::assert_contains!(
+        unit,
+        "\nRestrictAddressFamilies=AF_INET AF_INET6 AF_NETLINK "
+    );
+    let secret = dir.path().join("secret");
+    Command::new(&binary).arg("secret").arg(&secret).succeeds();
+    let node = single(&[&format!("--secret-file={}", secret.display())]);
+    let address = free_address().expect("a free port");
     let start = unit.lines().find_map(|it| it.strip_prefix("ExecStart="));
     let script = format!(r#"exec python3 "$@" {}"#, start.expect("it is there"));
     let mut command = Command::new("sh");
     command.args(["-c", &script, "sh", UNDER_FILTER, PROXY_UNIT]);
     command.envs([("LISTEN", &*address), ("DQ_SERVER", node.address())]);
+    command.env("DQ_SECRET_FILE", secret);
     let mut proxy = Running(command.env("NOTIFY_SOCKET", path).starts());
     let mut message = [0; 8];
     socket.recv(&mut message).expect("a notification");

@@ -10,6 +10,7 @@ pub use crate::io::disk::{
 pub use crate::io::event_loop::observer::{Observer, RaftState};
 pub use crate::io::net::dial::{Dial, PlainDialer};
 pub use crate::io::net::listener::{BoundSocket, UnixPeers};
+pub use crate::io::net::local_user::LocalUsers;
 pub use crate::io::net::{dial, listener};
 pub use crate::io::peer::reconnect;
 pub use crate::io::sys::{clock, threads};

@@ -27,6 +27,7 @@ mod script;
 mod session;
 mod statements;
 mod transaction;
+mod users;
 
 use std::io::{self, Write};
 use std::net::{SocketAddr, TcpListener};
@@ -37,7 +38,7 @@ use std::time::Duration;
 use clap::Args;
 use dq_client::internals::relay::Route;
 use dq_client::{Cluster, Config};
-use dq_server::internals::{dial, listener};
+use dq_server::internals::{LocalUsers, dial, listener};
 use nix::sys::signal::Signal;
 use socket2::{Domain, Socket, Type};
 
@@ -66,6 +67,10 @@ pub(crate) struct Options {
     /// address at which their connection has arrived.
     #[arg(long, value_name = "HOST:PORT", value_parser = advertised)]
     advertise: Option<String>,
+    /// Comma-separated names or ids of the users who may connect to a loopback address, or * for all. A proxy that has
+    /// credentials otherwise admits only its own user and root.
+    #[arg(long, value_name = "USER", env = "DQ_ALLOW_USERS", value_delimiter = ',', value_parser = users::parse)]
+    allow_users: Vec<users::Allowed>,
     #[command(flatten)]
     target: Target,
 }
@@ -74,6 +79,7 @@ pub(crate) struct Options {
 struct Proxy {
     route: Route,
     advertised: Option<String>,
+    users: Option<LocalUsers>,
     leadership: Leadership,
     connections: Connections,
 }
@@ -90,6 +96,7 @@ impl Options {
         let proxy = Arc::new(Proxy {
             route: Route::new(config.clone(), self.target.store()),
             advertised: self.advertise.clone(),
+            users: users::protect(address, tls.is_some(), &self.allow_users)?,
             leadership: Leadership::new(),
             connections: Connections::new(),
         });
@@ -196,7 +203,10 @@ fn accept(proxy: &Arc<Proxy>, listener: &TcpListener) {
             };
             let (shared, served) = (Arc::clone(proxy), Arc::clone(&connection));
             let serve = move || {
-                requests::serve(&shared, &served);
+                let users = shared.users.as_ref();
+                if users.is_none_or(|it| users::admits(it, &served.socket, origin)) {
+                    requests::serve(&shared, &served);
+                }
                 shared.connections.remove(&served);
             };
             spawn("dq-proxy-client", serve).inspect_err(|_| proxy.connections.remove(&connection))

@@ -11,7 +11,10 @@ use dq_tls::TlsConfig;
 
 use super::{NodeBuilder, StartError};
 use crate::io::net::listener::BindAddr;
-use crate::io::net::local_user::OwnUser;
+use crate::io::net::local_user::LocalUsers;
+
+const REFUSAL: &str = "this node has no secret, so it admits only its own user and root, on direct connections: give it and its clients a secret in \
+    DQ_SECRET_FILE, or start it with DQ_INSECURE=true";
 
 impl NodeBuilder {
     /// Enables TLS on all TCP connections with clients and other nodes, with the cluster's
@@ -62,7 +65,7 @@ impl NodeBuilder {
     }
 
     /// Checks that the node may listen here. Returns the check of the connecting user, if it needs one.
-    pub(super) fn protect(&self, bound: &BindAddr) -> Result<Option<OwnUser>, StartError> {
+    pub(super) fn protect(&self, bound: &BindAddr) -> Result<Option<LocalUsers>, StartError> {
         let (BindAddr::Tcp(address), None, None | Some(false)) = (bound, &self.tls, self.insecure)
         else {
             return Ok(None);
@@ -76,7 +79,7 @@ impl NodeBuilder {
         if self.serves_all_users || self.is_temporary {
             return Ok(None);
         }
-        OwnUser::on(ip).map(Some).map_err(|error| {
+        LocalUsers::on(ip, Vec::new(), REFUSAL).map(Some).map_err(|error| {
             self.refusal(format!(
                 "any user of this machine could read and erase every database, because the kernel does not say who connects \
                  to {address} ({error}), which needs Linux and AF_NETLINK"

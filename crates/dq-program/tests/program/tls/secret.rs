@@ -678,23 +678,65 @@ fn embedded_node_on_loopback_admits_only_its_own_user() {
             .start()
             .unwrap();
         dq_server(["status", "--server", &address]).succeeds();
-        // The protocol's version, and a request for the leader.
-        let request = r"\1\0\0\0\0\0\0\0\1\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0";
-        let port = address.replace(':', "/");
-        let script =
-            format!("exec 3<>/dev/tcp/{port}; printf '{request}' >&3; dd bs=200 count=1 <&3");
-        let mut stranger = std::process::Command::new("bash");
-        stranger.args(["-c", &script]).uid(65534).current_dir("/");
         let expected = if is_insecure {
             &address
         } else {
             "only its own user"
         };
         wait_for(expected, || {
-            String::from_utf8_lossy(&stranger.output().unwrap().stdout).contains(expected)
+            ask_for_leader_as(65534, &address).contains(expected)
         });
         node.stop().unwrap();
     }
+}
+
+#[test]
+#[ignore = "needs root"]
+fn proxy_lends_its_secret_only_to_the_users_that_it_is_given() {
+    if !nix::unistd::geteuid().is_root() {
+        return dq_blackbox::servers::skip("connecting as another user needs root");
+    }
+    let dir = TempDir::new().unwrap();
+    let file = write(&dir, "secret", &new_secret());
+    let server = start(Kind::Dq, options(1, &file));
+    for (allowed, admitted) in [
+        (None, [false, false]),
+        (Some("daemon, 4000"), [true, false]),
+        (Some("*"), [true, true]),
+    ] {
+        let mut options = Options::default();
+        (options.environment).push(("DQ_SECRET_FILE".into(), file.clone().into()));
+        (options.environment).extend(allowed.map(|it| ("DQ_ALLOW_USERS".into(), it.into())));
+        let proxy = Server::start_proxy([&server], options).unwrap();
+        assert_eq!(testutil::pool([&proxy], "db").number("SELECT 1"), 1);
+        for (user, is_admitted) in [4000, 4001].into_iter().zip(admitted) {
+            for _ in 0..2 {
+                let expected = if is_admitted {
+                    proxy.address()
+                } else {
+                    "--allow-users"
+                };
+                assert_contains!(ask_for_leader_as(user, proxy.address()), expected);
+            }
+            let logged = proxy.log().matches(&format!("of user {user}:")).count();
+            assert_eq!(logged, usize::from(!is_admitted));
+        }
+    }
+    let proxy =
+        |options: &str| dq_server(format!("proxy --server=127.0.0.1:1 {options}").split(' '));
+    proxy("--listen=127.0.0.1:0 --allow-users=no-such").fails_with("no such user");
+    proxy("--listen=0.0.0.0:0 --insecure --allow-users=4000").fails_with("cannot be told apart");
+}
+
+/// Returns the response that a process of this user gets.
+fn ask_for_leader_as(user: u32, address: &str) -> String {
+    // The protocol's version, and a request for the leader.
+    let request = r"\1\0\0\0\0\0\0\0\1\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0";
+    let port = address.replace(':', "/");
+    let script = format!("exec 3<>/dev/tcp/{port}; printf '{request}' >&3; dd bs=400 count=1 <&3");
+    let mut stranger = std::process::Command::new("bash");
+    stranger.args(["-c", &script]).uid(user).current_dir("/");
+    String::from_utf8_lossy(&stranger.output().unwrap().stdout).into_owned()
 }
 
 /// Any SHA-256 checksum would be accepted too, so this looks at those that stand alone, or that something calls a secret.

@@ -15,7 +15,7 @@ use mio::event::Source;
 use mio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use socket2::{Domain, SockAddr, Socket, Type};
 
-use super::local_user::OwnUser;
+use super::local_user::LocalUsers;
 
 /// The listen backlog. After an election all pools reconnect together, and a dropped attempt costs its client a second.
 const BACKLOG: i32 = 4096;
@@ -188,7 +188,7 @@ impl BoundSocket {
 #[derive(Debug)]
 pub enum Listener {
     /// TCP, perhaps only for one user of this machine.
-    Tcp(TcpListener, Option<OwnUser>),
+    Tcp(TcpListener, Option<LocalUsers>),
     /// Abstract unix socket.
     Unix(UnixListener, UnixPeers),
 }
@@ -206,9 +206,9 @@ pub enum Stream {
 
 impl Listener {
     /// Makes a TCP socket check who connects.
-    pub(crate) fn only_for(self, own_user: Option<OwnUser>) -> Listener {
+    pub(crate) fn only_for(self, users: Option<LocalUsers>) -> Listener {
         match self {
-            Listener::Tcp(listener, _) => Listener::Tcp(listener, own_user),
+            Listener::Tcp(listener, _) => Listener::Tcp(listener, users),
             unix => unix,
         }
     }
@@ -216,12 +216,13 @@ impl Listener {
     /// Accepts the next connection. Returns `Ok(None)` if it was rejected.
     pub fn accept(&self) -> io::Result<Option<Stream>> {
         match self {
-            Listener::Tcp(listener, own_user) => {
+            Listener::Tcp(listener, users) => {
                 let (stream, peer) = listener.accept()?;
-                if own_user
-                    .as_ref()
-                    .is_some_and(|it| !it.admits(&stream, peer))
+                if let Some(users) = users
+                    && let Err(refusal) = users.check(peer, stream.local_addr())
                 {
+                    // The client is refused whether or not it gets this.
+                    let _ = io::Write::write(&mut &stream, &refusal);
                     return Ok(None);
                 }
                 // A failure only costs latency, not correctness.

@@ -1,31 +1,36 @@
-//! Admits only this process's user and root to a loopback port. TCP has no credentials, but Linux can say who owns the socket
+//! Admits only this process's user, root and chosen others to a loopback port. TCP has no credentials, but Linux can say who owns the socket
 //! at the other end. `sock_diag` finds it in a hash table, so the cost does not grow with the number of connections.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
 use std::os::fd::OwnedFd;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use dq_os::lock;
 use dq_wire::Response;
 
-const REFUSAL: &str = "this node has no secret, so it admits only its own user and root, on direct connections: give it and its clients a secret in \
-    DQ_SECRET_FILE, or start it with DQ_INSECURE=true";
+/// How many refused users are logged. One user can own thousands of ids through user namespaces.
+const LOGGED_MAX: usize = 1000;
 
 /// The check of the connecting user.
 #[derive(Debug, Clone)]
-pub struct OwnUser(Arc<Shared>);
+pub struct LocalUsers(Arc<Shared>);
 
 #[derive(Debug)]
 struct Shared {
     kernel: Mutex<OwnedFd>,
-    has_logged: AtomicBool,
+    further: Vec<u32>,
+    refusal: &'static str,
+    logged: Mutex<BTreeSet<u32>>,
 }
 
-impl OwnUser {
-    /// Fails unless the kernel names the owner of a trial connection to this loopback address.
-    pub(crate) fn on(ip: IpAddr) -> io::Result<OwnUser> {
+impl LocalUsers {
+    /// Returns a check that also admits the `further` users, and tells the others `refusal`.
+    ///
+    /// # Errors
+    /// The kernel does not name the owner of a trial connection to this loopback address.
+    pub fn on(ip: IpAddr, further: Vec<u32>, refusal: &'static str) -> io::Result<LocalUsers> {
         let kernel = diag::open()?;
         let connect =
             |listener: TcpListener| Ok((TcpStream::connect(listener.local_addr()?)?, listener));
@@ -37,28 +42,38 @@ impl OwnUser {
                 diag::owner(&kernel, trial.local_addr()?, trial.peer_addr()?)?;
             }
         }
-        let (kernel, has_logged) = (Mutex::new(kernel), AtomicBool::new(false));
-        Ok(OwnUser(Arc::new(Shared { kernel, has_logged })))
+        Ok(LocalUsers(Arc::new(Shared {
+            kernel: Mutex::new(kernel),
+            further,
+            refusal,
+            logged: Mutex::default(),
+        })))
     }
 
-    /// Returns whether an accepted connection may stay. If not, tells the client why.
-    pub(super) fn admits(&self, mut stream: &mio::net::TcpStream, peer: SocketAddr) -> bool {
-        let ask = |local| diag::owner(&lock(&self.0.kernel), peer, local);
+    /// Checks a connection from `peer` that was accepted at `local`.
+    ///
+    /// # Errors
+    /// The response that tells the client why it may not stay.
+    pub fn check(&self, peer: SocketAddr, local: io::Result<SocketAddr>) -> Result<(), Vec<u8>> {
+        let Shared {
+            kernel,
+            further,
+            refusal,
+            logged,
+        } = &*self.0;
         // It fails if the client has closed its socket already, as a probe does, or if a firewall has redirected it.
-        let user = stream.local_addr().and_then(ask).ok();
-        if user.is_some_and(|it| it == 0 || it == nix::unistd::geteuid().as_raw()) {
-            return true;
+        if let Ok(user) = local.and_then(|local| diag::owner(&lock(kernel), peer, local)) {
+            if user == 0 || user == nix::unistd::geteuid().as_raw() || further.contains(&user) {
+                return Ok(());
+            }
+            let mut logged = lock(logged);
+            if logged.len() < LOGGED_MAX && logged.insert(user) {
+                log::warn!("refused a connection of user {user}: {refusal}");
+            }
         }
-        if let Some(user) = user
-            && !self.0.has_logged.swap(true, Ordering::Relaxed)
-        {
-            log::warn!("refused a connection of user {user}: {REFUSAL}");
-        }
-        let (message, mut response) = (REFUSAL.as_bytes(), Vec::new());
+        let (message, mut response) = (refusal.as_bytes(), Vec::new());
         Response::Failure { code: 1, message }.encode(&mut response);
-        // The client is refused whether or not it gets this.
-        let _ = io::Write::write(&mut stream, &response);
-        false
+        Err(response)
     }
 }
 
