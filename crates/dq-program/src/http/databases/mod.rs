@@ -114,6 +114,11 @@ impl Databases {
         let tables = parameters.get("tables").unwrap_or_default().split(',');
         let tables = tables.map(str::trim).filter(|table| !table.is_empty());
         let tables: Vec<String> = tables.map(str::to_owned).collect();
+        if parameters.get("tables").is_some() && (tables.is_empty() || !is_sql) {
+            return Err(Failure::bad(
+                "`tables` needs fmt=sql and at least one name: leave it out to get the whole database",
+            ));
+        }
         let held = (self.sent.acquire(client.address()).await, client.keep());
         let mut source = self.source.clone();
         // A leader that cannot restrict a session still serves an administrator.

@@ -394,6 +394,32 @@ fn oversized_load_is_refused_before_its_body() {
 }
 
 #[test]
+fn download_of_some_tables_never_has_the_others() {
+    let (server, http) = start(1);
+    pool([&server], "app").run(
+        "CREATE TABLE product (id INTEGER PRIMARY KEY AUTOINCREMENT); INSERT INTO product VALUES (1);
+         CREATE TABLE customer (id INTEGER PRIMARY KEY AUTOINCREMENT); INSERT INTO customer VALUES (1); ANALYZE",
+    );
+    for query in [
+        "tables=product",
+        "tables=product&vacuum",
+        "fmt=sql&tables=",
+        "fmt=sql&tables=,",
+    ] {
+        assert_eq!(
+            get(&http, &format!("/db/backup?{query}")).status,
+            400,
+            "{query}"
+        );
+    }
+    let dump = String::from_utf8(download(&http, "fmt=sql&tables=product")).expect("text");
+    assert!(
+        dump.contains("product") && !dump.contains("customer"),
+        "{dump}"
+    );
+}
+
+#[test]
 fn dump_of_a_missing_name_is_not_found() {
     let (server, http) = start(1);
     pool([&server], "app").run(FAMILY);
