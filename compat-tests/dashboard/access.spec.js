@@ -1,7 +1,8 @@
 // Passwords, rights and TLS.
 
+import { execFileSync } from "node:child_process";
 import { X509Certificate, createHash } from "node:crypto";
-import { readFileSync } from "node:fs";
+import { mkdirSync, readFileSync } from "node:fs";
 import { join } from "node:path";
 
 import { ENDLESS, button, expect, refreshed, run, test, userAtDialog } from "./fixtures.js";
@@ -110,4 +111,36 @@ test("TLS works with a client's certificate, and its rights", async ({ cluster, 
   await run(page, "SELECT count(*) FROM t; DELETE FROM t");
   await expect(page.locator(".value")).toHaveText("0");
   await expect(page.locator("#outcome")).toContainText('missing write access to database "app"');
+});
+
+test("a browser that trusts the certificate for HTTP logs in to a node with a secret", async ({ cluster, playwright, launchOptions }) => {
+  await cluster.dq("secret", "secret");
+  await cluster.dq("cert", "ca");
+  await cluster.dq("cert", "node", "web", "dq.test");
+  // Chromium keeps the authorities that its user imports in this store.
+  const store = join(cluster.dir, ".pki/nssdb");
+  mkdirSync(store, { recursive: true });
+  execFileSync("certutil", ["-d", `sql:${store}`, "-N", "--empty-password"]);
+  execFileSync("certutil", ["-d", `sql:${store}`, "-A", "-t", "C,,", "-n", "dq", "-i", join(cluster.dir, "ca.crt")]);
+
+  cluster.setUsers({ ops: ["word", ["all"]] });
+  cluster.credentials = ["--secret-file", "secret"];
+  cluster.httpHost = "0.0.0.0";
+  const [node] = await cluster.start(1, ...USERS, "--http-cert", "web.crt", "--http-key", "web.key");
+  await using browser = await playwright.chromium.launch({
+    ...launchOptions,
+    args: ["--host-resolver-rules=MAP dq.test 127.0.0.1", "--no-proxy-server"],
+    env: { ...process.env, HOME: cluster.dir },
+  });
+  const page = await browser.newPage();
+  const user = await userAtDialog(page, "ops", "word");
+  await page.goto(`http://dq.test:${node.port}`);
+  await expect(page.locator("body")).toContainText("begin the address with https://");
+  expect(user.dialogs).toBe(0);
+
+  await page.goto(`https://dq.test:${node.port}`);
+  await expect(page.locator("#members")).toContainText("leads");
+  await run(page, "SELECT 6 * 7");
+  await expect(page.locator(".value")).toHaveText("42");
+  expect(user.dialogs).toBe(1);
 });

@@ -32,6 +32,8 @@ class Cluster {
   nodes = [];
   /** What clients and nodes need to get in. */
   credentials = [];
+  /** Where HTTP listens. */
+  httpHost = "127.0.0.1";
   #proxies = [];
 
   constructor(dir) {
@@ -48,7 +50,7 @@ class Cluster {
     for (let at = 0; at < count; at++) {
       const [address, port] = [`127.0.0.1:${await freePort()}`, await freePort()];
       const joining = at > 0 ? ["--join", this.nodes[0].address] : [];
-      const args = ["run", "--address", address, "--dir", `node${at}`, "--http", `127.0.0.1:${port}`, ...joining];
+      const args = ["run", "--address", address, "--dir", `node${at}`, "--http", `${this.httpHost}:${port}`, ...joining];
       const log = openSync(join(this.dir, `node${at}.log`), "a");
       const node = {
         address,

@@ -43,6 +43,12 @@ fn one_secret(site: &mut Site) {
         "42",
     );
     site.stop(5);
+
+    // The tests of the dashboard take the steps in the browser.
+    let cert = "dq-server cert node web 10.0.0.1 10.0.0.2 10.0.0.3";
+    site.expect("dq-server cert ca", &[], &[]);
+    site.expect(cert, &[], &["web.crt"]);
+    site.aside("rm ca.crt ca.key", "");
 }
 
 fn one_for_each(site: &mut Site) {

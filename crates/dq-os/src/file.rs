@@ -11,6 +11,7 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use nix::sys::resource::{Resource, getrlimit};
+use nix::sys::statvfs::{FsFlags, fstatvfs};
 use tempfile::NamedTempFile;
 
 use crate::hash;
@@ -37,6 +38,11 @@ pub fn nameless(directory: &Path, prefix: &str) -> io::Result<File> {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(file),
     }
+}
+
+/// Returns whether a file is on a read-only mount.
+pub fn is_on_read_only_mount(file: &File) -> bool {
+    fstatvfs(file).is_ok_and(|it| it.flags().contains(FsFlags::ST_RDONLY))
 }
 
 /// The new content of a file, which is on the disk but not yet in place. Dropping it leaves the file as it was.

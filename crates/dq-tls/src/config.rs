@@ -152,7 +152,8 @@ impl TlsConfig {
     /// `dq-server cert client` has issued to a client with limited rights.
     ///
     /// # Errors
-    /// The file cannot be read, holds neither of these, or is open to all users.
+    /// The file cannot be read, holds neither of these, or is open to all users. That is allowed on a read-only mount, as containers
+    /// have it, except in a service of systemd.
     pub fn from_secret_file(file: impl Into<PathBuf>) -> Result<TlsConfig, TlsError> {
         let file = anchored(&file.into());
         TlsConfig::load(Files::new(

@@ -227,15 +227,19 @@ impl Content {
             .take(FILE_BYTES_MAX)
             .read_to_end(&mut bytes)
             .map_err(failed)?;
-        if file.metadata().map_err(failed)?.mode() & 0o006 != 0 {
+        let others = file.metadata().map_err(failed)?.mode() & 0o006;
+        if others != 0 && !(others == 0o004 && is_provided_to_container(&file)) {
             let why = format!(
-                "all users have access to it: run `chmod o= {}`",
+                "all users have access to it: run `chmod o= {}`, or in a container, mount it read-only or use DQ_SECRET",
                 path.display()
             );
             if !is_reload {
                 return Err(at(path, &why));
             }
-            log::warn!("{}: {why}, or the next start will fail", path.display());
+            log::warn!(
+                "{}: {why}. Otherwise, the next start will fail",
+                path.display()
+            );
         }
         let text = String::from_utf8_lossy(&bytes);
         if text.contains("-----BEGIN ") {
@@ -243,6 +247,12 @@ impl Content {
         }
         Secret::parse(&text, path).map(Content::Secret)
     }
+}
+
+/// Container runtimes mount a secret read-only, and let the container's one user read it as any user may. A sandbox of systemd, which
+/// gives each of its services an invocation id, also makes files read-only, but leaves them open to the machine's users.
+fn is_provided_to_container(file: &File) -> bool {
+    dq_os::file::is_on_read_only_mount(file) && std::env::var_os("INVOCATION_ID").is_none()
 }
 
 /// Explains why a secret's file cannot be read.

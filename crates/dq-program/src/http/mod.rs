@@ -87,6 +87,13 @@ pub(crate) struct Options {
     /// Accept passwords without TLS on an address other than loopback, where the network can read them.
     #[arg(long)]
     http_auth_without_tls: bool,
+    /// Certificate in PEM, followed by any intermediates, which HTTPS presents in place of the node's own. Browsers do not accept the
+    /// one from a secret. It changes nobody's access, and is reloaded when it changes.
+    #[arg(long, value_name = "FILE", requires_all = ["http", "http_key"])]
+    http_cert: Option<PathBuf>,
+    /// Its private key in PEM, without a passphrase.
+    #[arg(long, value_name = "FILE", requires = "http_cert")]
+    http_key: Option<PathBuf>,
     /// Whether HTTP accepts SQL.
     #[arg(long, value_enum, default_value_t = SqlAccess::Auto, value_name = "MODE")]
     http_sql: SqlAccess,
@@ -128,6 +135,8 @@ pub(crate) struct Sockets<'o> {
     options: &'o Options,
     passwords: Option<Passwords>,
     tls: Option<TlsConfig>,
+    /// From `--http-cert`. It verifies nobody.
+    certificate: Option<TlsConfig>,
     /// Whether the HTTP port serves requests without TLS.
     allows_plain: bool,
     http: Option<(TcpListener, SocketAddr)>,
@@ -169,6 +178,13 @@ impl Options {
             Ok::<_, String>(Some((socket, local)))
         };
         let passwords = self.http_auth.as_deref().map(Passwords::open).transpose()?;
+        let certificate = self.http_cert.as_ref().zip(self.http_key.as_ref());
+        if certificate.is_some() && tls.is_none() {
+            bail!("--http-cert needs a node with TLS: pass --secret-file too");
+        }
+        let certificate = certificate
+            .map(|(cert, key)| TlsConfig::from_pem(cert, key, cert))
+            .transpose()?;
         let http = open("http", &self.http)?;
         let remote = (http.as_ref().map(|(_, local)| *local)).filter(|it| !is_loopback(*it));
         let accepts_passwords = remote.is_none() || self.http_auth_without_tls;
@@ -191,6 +207,7 @@ impl Options {
             options: self,
             passwords,
             tls: tls.cloned(),
+            certificate,
             allows_plain,
             http,
             metrics: open("metrics", &self.metrics)?,
@@ -314,6 +331,7 @@ impl Sockets<'_> {
             ports.push(Port {
                 listener,
                 tls: None,
+                certificate: None,
                 allows_plain: true,
                 scope: Scope::Health,
                 connections_max: HEALTH_CONNECTIONS_MAX,
@@ -360,6 +378,7 @@ impl Sockets<'_> {
             ports.push(Port {
                 listener,
                 tls,
+                certificate: self.certificate,
                 allows_plain: self.allows_plain,
                 scope: Scope::All,
                 connections_max: self.capacity.connections as usize,

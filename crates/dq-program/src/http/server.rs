@@ -12,23 +12,24 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use dq_server::TlsConfig;
-use hyper::Request;
 use hyper::body::{Body as _, Incoming};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
+use hyper::{Request, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::watch;
 use tokio::task::{JoinSet, yield_now};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_rustls::{LazyConfigAcceptor, rustls};
 
 use super::auth::Gate;
 use super::client::Client;
 use super::connections::Connections;
 use super::dashboard::history;
+use super::response::text;
 use super::router::{Router, SLOW_ROUTES_MAX, Scope};
 use super::transport::Transport;
 
@@ -70,6 +71,8 @@ const LAST_RESPONSES: Duration = Duration::from_secs(2);
 pub(super) struct Port {
     pub(super) listener: std::net::TcpListener,
     pub(super) tls: Option<TlsConfig>,
+    /// The certificate to present in place of the node's own.
+    pub(super) certificate: Option<TlsConfig>,
     /// Whether requests without TLS are served too.
     pub(super) allows_plain: bool,
     pub(super) scope: Scope,
@@ -183,6 +186,7 @@ async fn listen(
             site: site.clone(),
             scope,
             peer,
+            certificate: port.certificate.clone(),
             client: client.clone(),
             stopping: stopping.clone(),
         };
@@ -204,28 +208,33 @@ struct Connection {
     site: Arc<Router>,
     scope: Scope,
     peer: SocketAddr,
+    certificate: Option<TlsConfig>,
     client: Arc<Client>,
     stopping: watch::Receiver<Option<Instant>>,
 }
 
 impl Connection {
-    async fn serve(self, stream: TcpStream, mut tls: Option<TlsConfig>, allows_plain: bool) {
+    async fn serve(self, stream: TcpStream, tls: Option<TlsConfig>, allows_plain: bool) {
         let (peer, client) = (self.peer, self.client.clone());
         // A socket without these options is slower, but still correct.
         let _ = stream.set_nodelay(true);
         #[cfg(target_os = "linux")]
         let _ = socket2::SockRef::from(&stream).set_tcp_user_timeout(Some(UNREAD));
-        let mut _counted = None;
-        if tls.is_some() && allows_plain {
+        let (mut first, deadline) = ([0], Instant::now() + HANDSHAKE);
+        if tls.is_some() {
             // A request begins with the name of its method, and a handshake with a control character.
-            let mut first = [0];
-            let _ = timeout(HANDSHAKE, stream.peek(&mut first)).await;
-            let unused = tls.take_if(|_| !dq_tls::is_tls(&[first[0], 3]));
-            _counted = unused.map(|_| self.site.meter.count_plain_connection());
+            let _ = timeout_at(deadline, stream.peek(&mut first)).await;
         }
         let served = match tls {
             None => self.serve_stream(stream).await,
-            Some(tls) => self.serve_tls(stream, &tls).await,
+            Some(tls) if dq_tls::is_tls(&[first[0], 3]) => {
+                self.serve_tls(stream, &tls, deadline).await
+            }
+            Some(_) if allows_plain => {
+                let _counted = self.site.meter.count_plain_connection();
+                self.serve_stream(stream).await
+            }
+            Some(_) => demand_tls(stream, deadline).await,
         };
         client.closed();
         if let Err(error) = served {
@@ -233,14 +242,23 @@ impl Connection {
         }
     }
 
-    async fn serve_tls(self, stream: TcpStream, tls: &TlsConfig) -> Result<(), String> {
+    async fn serve_tls(
+        self,
+        stream: TcpStream,
+        tls: &TlsConfig,
+        deadline: Instant,
+    ) -> Result<(), String> {
         let needs_certificate = !self.site.gate.has_passwords();
         let handshake = async {
             let begun = LazyConfigAcceptor::new(dq_tls::Acceptor::default(), stream).await?;
-            let config = tls.server_for(&begun.client_hello(), needs_certificate);
+            let mut config = tls.server_for(&begun.client_hello(), needs_certificate);
+            if let Some(certificate) = &self.certificate {
+                Arc::make_mut(&mut config).cert_resolver =
+                    certificate.server().cert_resolver.clone();
+            }
             begun.into_stream(config).await
         };
-        let stream = timeout(HANDSHAKE, handshake).await;
+        let stream = timeout_at(deadline, handshake).await;
         let stream = stream.map_err(|_| "the TLS handshake timed out")?;
         let refuse = |why: String| {
             self.site.gate.refuse_certificate(&self.client, &why);
@@ -294,5 +312,23 @@ impl Connection {
             }
         };
         ended.map_err(|error| error.to_string())
+    }
+}
+
+/// Answers a request without TLS on a port that requires it.
+async fn demand_tls(stream: TcpStream, deadline: Instant) -> Result<(), String> {
+    const ADVICE: &str = "This port needs HTTPS: begin the address with https://. A browser also needs the steps in \
+        \"Open the dashboard from another machine\", in docs/SECURITY.md.\n";
+    let service =
+        service_fn(|_| async { Ok::<_, Infallible>(text(StatusCode::BAD_REQUEST, ADVICE)) });
+    let connection = http1::Builder::new()
+        .keep_alive(false)
+        .max_buf_size(HEAD_MAX)
+        .title_case_headers(true)
+        .serve_connection(TokioIo::new(stream), service);
+    match timeout_at(deadline, connection).await {
+        Ok(Ok(())) => Err("a request without TLS".to_owned()),
+        Ok(Err(error)) => Err(error.to_string()),
+        Err(_) => Err("the TLS handshake timed out".to_owned()),
     }
 }

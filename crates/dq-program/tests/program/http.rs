@@ -358,7 +358,7 @@ fn http_uses_tls_when_the_node_does() {
     if let Ok(mut refused) = stranger.connect(&http) {
         assert_eq!(talk(&mut refused, create.as_bytes()), "");
     }
-    assert!(!send(&http, create.as_bytes()).starts_with("HTTP"));
+    assert_eq!(parse(&send(&http, create.as_bytes())).status, 400);
     assert_eq!(get(&metrics, "/readyz").status, 200);
 }
 

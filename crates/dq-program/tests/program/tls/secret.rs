@@ -152,6 +152,57 @@ fn weak_or_public_secret_is_refused() {
 }
 
 #[test]
+#[ignore = "needs root"]
+fn public_secret_on_a_read_only_mount_is_accepted_except_under_systemd() {
+    if !nix::unistd::geteuid().is_root() {
+        return dq_blackbox::servers::skip("mounting needs root");
+    }
+    let dir = TempDir::new().unwrap();
+    let file = write(&dir, "secret", &new_secret());
+    for (mode, is_service, is_accepted) in [
+        (0o444, false, true),
+        (0o444, true, false),
+        (0o666, false, false),
+    ] {
+        fs::set_permissions(&file, Permissions::from_mode(mode)).unwrap();
+        let mut command = std::process::Command::new("unshare");
+        command.args([
+            "--mount",
+            "sh",
+            "-ec",
+            r#"mount -o bind,ro "$1" "$1"; exec "$0" secret "$1""#,
+        ]);
+        command.arg(Kind::Dq.program().unwrap()).arg(&file);
+        command
+            .env_remove("INVOCATION_ID")
+            .envs(is_service.then_some(("INVOCATION_ID", "1")));
+        assert_contains!(
+            command.ends().1,
+            if is_accepted {
+                "already holds"
+            } else {
+                "chmod o="
+            }
+        );
+    }
+}
+
+#[test]
+fn plain_http_to_a_port_with_tls_is_told_to_use_https() {
+    let dir = TempDir::new().unwrap();
+    let (file, http) = (
+        write(&dir, "secret", &new_secret()),
+        free_address().unwrap(),
+    );
+    let _server = start(Kind::Dq, options(1, &file).with(&["--http", &http]));
+    for path in ["/", "/db/query?q=SELECT+1"] {
+        let response = dq_blackbox::http::get(&http, path);
+        assert_eq!(response.status, 400);
+        assert_contains!(response.body, "https://");
+    }
+}
+
+#[test]
 fn nothing_listens_beyond_loopback_without_credentials() {
     let dir = TempDir::new().unwrap();
     let run = format!(
