@@ -24,7 +24,7 @@ def _there_and_back(box: Sandbox, release: str, ways: tuple[str, ...], old_value
         address = box.pods(release)[f"{release}-0"]["status"]["podIP"]
         return "with TLS only" in box.run(f"dq-server status --server {address}:9000 2>&1 || true")
 
-    plain_values = "--set insecure=true,antiAffinity=preferred"
+    plain_values = "--set insecure=true"
     box.run(f"helm install {release} {box.previous_chart()} {old_values} {plain_values} --wait")
     members = {pod: member.id for pod, member in box.members(name=release).items()}
     upgrade = f"upgrade {release} scripts/package/chart {new_values}"

@@ -190,6 +190,23 @@ fn variable_replaces_that_of_the_chart() {
     assert!(rendered.contains("value: text") && !rendered.contains("value: json"));
 }
 
+/// A rule would also count the machines that a pod's volume or its memory rules out, and keep that pod pending.
+#[test]
+fn spreading_is_a_rule_only_on_request() {
+    needs!("helm");
+    // A release of 0.11.0 has stored the empty value.
+    for (values, is_rule) in [
+        ("", false),
+        ("antiAffinity=", false),
+        ("antiAffinity=required", true),
+    ] {
+        let rendered = render(values);
+        assert!(!rendered.contains("DoNotSchedule"));
+        assert_eq!(rendered.contains("requiredDuringScheduling"), is_rule);
+        assert_eq!(rendered.contains("preferredDuringScheduling"), !is_rule);
+    }
+}
+
 #[test]
 fn scaling_changes_no_pod() {
     needs!("helm");

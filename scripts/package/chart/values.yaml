@@ -125,10 +125,9 @@ probes:
   # Default: /readyz for an embedded service. A server also has to have caught up, which a spare never has.
   readiness: ""
 
-# By default, pods share a machine only if there are too few. With `required` they never do, and with `preferred` whenever that
-# suits the scheduler. In all cases, they are spread over zones where possible. A running release with `preferred` keeps that
-# until you set `required`.
-antiAffinity: ""
+# With `preferred`, pods get machines of their own where possible. With `required`, a pod stays pending until it gets one, even if
+# its volume is on a machine that has another pod. In both cases, they are spread over zones where possible.
+antiAffinity: preferred
 nodeSelector: {}
 tolerations: []
 podLabels: {}

@@ -25,17 +25,6 @@ spec:
           whenUnsatisfiable: ScheduleAnyway
           labelSelector:
             matchLabels: {{ include "dq.labels" . }}
-      {{- /* Running pods that may share a machine may also have their volumes on one, and could not start anywhere else. */}}
-      {{- $running := lookup "apps/v1" "StatefulSet" .Release.Namespace (include "dq.name" .) }}
-      {{- if not (or .Values.antiAffinity (dig "spec" "template" "spec" "affinity" "podAntiAffinity" "preferredDuringSchedulingIgnoredDuringExecution" nil $running)) }}
-        # Pods share a machine only once every machine that takes them has one.
-        - topologyKey: kubernetes.io/hostname
-          maxSkew: 1
-          whenUnsatisfiable: DoNotSchedule
-          nodeTaintsPolicy: Honor
-          labelSelector:
-            matchLabels: {{ include "dq.labels" . }}
-      {{- else }}
       affinity:
         podAntiAffinity:
           {{- if eq .Values.antiAffinity "required" }}
@@ -51,7 +40,6 @@ spec:
                 labelSelector:
                   matchLabels: {{ include "dq.labels" . }}
           {{- end }}
-      {{- end }}
       containers:
         - name: dq
           {{- include "dq.container" . | nindent 10 }}
