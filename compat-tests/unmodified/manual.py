@@ -92,7 +92,7 @@ def start_plain_gitea(machine: Machine) -> None:
     machine.run(f"tar -cf {SHARED}/settings.tar -C /etc gitea")
 
 
-def set_up(machines: list[Machine], shared: Path) -> None:
+def set_up(machines: list[Machine]) -> None:
     install, issue, node, move_in, service, settings, address, listing = blocks("Set up three machines")
     for machine in machines:
         machine.run(f"test -d /etc/gitea || tar -xf {SHARED}/settings.tar -C /etc")
@@ -287,7 +287,7 @@ def check(server: Path, tools: Path, root: Path) -> str:
             machine.boot()
             provision(machine)
         start_plain_gitea(machines[0])
-        set_up(machines, shared)
+        set_up(machines)
 
         gitea = Gitea(root / "client", f"https://{ADDRESS}")
         wait_for(f"Gitea serves at {ADDRESS}", gitea.is_up)
