@@ -79,6 +79,10 @@ jobs:
         with:
           save-if: ${{ github.ref == 'refs/heads/main' }}
       - run: scripts/test unit
+      # What the part `system` can run without root. The variable fails a test that needs more, and is not marked.
+      - run: >-
+          DQ_BUILT=1 DQ_SELF_CONTAINED=1 cargo test --locked --no-default-features --features bundled-sqlite --config build.incremental=false
+          --no-fail-fast --test program --test sqllogic --test replicated -- --skip lock_on_a_full_disk
       - run: rm -rf target/tmp
 
   # This job has not run yet: so far, these tests have only been type-checked for macOS, from Linux. Remove
