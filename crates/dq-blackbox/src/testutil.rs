@@ -493,7 +493,10 @@ impl Sql for Pool {
 }
 
 /// Returns whether `bytes` contain `part`. A search in unoptimised Rust would take seconds for a node's files.
-#[expect(unsafe_code, reason = "the C library has a search that is compiled already")]
+#[expect(
+    unsafe_code,
+    reason = "the C library has a search that is compiled already"
+)]
 pub fn has_bytes(bytes: &[u8], part: &[u8]) -> bool {
     // SAFETY: both pointers are valid for their lengths.
     let found = unsafe {

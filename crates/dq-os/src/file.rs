@@ -45,6 +45,22 @@ pub fn is_on_read_only_mount(file: &File) -> bool {
     fstatvfs(file).is_ok_and(|it| it.flags().contains(FsFlags::ST_RDONLY))
 }
 
+/// Returns whether a file has been mounted by itself, which only Linux can do.
+pub fn is_mount_point(file: &File) -> bool {
+    #[cfg(target_os = "linux")]
+    {
+        use rustix::fs::{AtFlags, StatxAttributes, StatxFlags, statx};
+
+        let status = statx(file, "", AtFlags::EMPTY_PATH, StatxFlags::empty());
+        status.is_ok_and(|it| it.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
+    }
+    #[cfg(not(target_os = "linux"))]
+    {
+        let _ = file;
+        false
+    }
+}
+
 /// The new content of a file, which is on the disk but not yet in place. Dropping it leaves the file as it was.
 #[derive(Debug)]
 pub struct Replacement<'a> {

@@ -81,6 +81,8 @@ struct Files {
     /// Further names for the certificate that is issued from a secret.
     hosts: Vec<String>,
     member_hosts: MemberHosts,
+    /// The certificate need not be fit for a node.
+    is_for_browsers: bool,
 }
 
 #[derive(Clone)]
@@ -134,6 +136,18 @@ impl TlsConfig {
         TlsConfig::load(Files::new(Source::Pem, paths))
     }
 
+    /// Loads a certificate that is only shown to browsers, so that any other may replace it.
+    ///
+    /// # Errors
+    /// As [`TlsConfig::from_pem`].
+    #[doc(hidden)]
+    pub fn for_browsers(certificate: &Path, key: &Path) -> Result<TlsConfig, TlsError> {
+        TlsConfig::load(Files {
+            is_for_browsers: true,
+            ..Files::new(Source::Pem, [certificate, key, certificate].map(anchored))
+        })
+    }
+
     /// Uses the secret that all nodes of a cluster share, as `dq-server secret` writes it. Its holder has all rights.
     /// During a rotation, pass the new secret, a line break and the old one.
     ///
@@ -152,8 +166,8 @@ impl TlsConfig {
     /// `dq-server cert client` has issued to a client with limited rights.
     ///
     /// # Errors
-    /// The file cannot be read, holds neither of these, or is open to all users. That is allowed on a read-only mount, as containers
-    /// have it, except in a service of systemd.
+    /// The file cannot be read, holds neither of these, or is open to all users. That is allowed for a container's
+    /// read-only secret.
     pub fn from_secret_file(file: impl Into<PathBuf>) -> Result<TlsConfig, TlsError> {
         let file = anchored(&file.into());
         TlsConfig::load(Files::new(
@@ -453,7 +467,8 @@ impl TlsConfig {
         let mut state = dq_os::lock(&self.0.state);
         if state.checked_at.elapsed() >= CHECK_INTERVAL {
             let fingerprint = self.0.files.fingerprint();
-            if fingerprint != state.fingerprint {
+            // After a failure, such as that of a directory, the file itself may be unchanged.
+            if fingerprint != state.fingerprint || state.loaded.credentials.rotation.is_closed {
                 state.read(&self.0.files, fingerprint);
             } else {
                 (state.refused, state.failing_since) = (None, None);
@@ -473,7 +488,9 @@ impl State {
         let usable = files
             .load(Some(previous))
             .and_then(|new| match &new.rejection {
-                Some(why) if self.loaded.rejection.is_none() => Err(files.rejection_error(why)),
+                Some(why) if self.loaded.rejection.is_none() && !files.is_for_browsers => {
+                    Err(files.rejection_error(why))
+                }
                 _ => Ok(new),
             });
         match usable {
@@ -565,6 +582,7 @@ impl Files {
             requires_rights: false,
             hosts: Vec::new(),
             member_hosts: MemberHosts::default(),
+            is_for_browsers: false,
         }
     }
 
@@ -883,6 +901,46 @@ pub(crate) mod tests {
             assert_eq!(change("still cut off"), (true, closes));
             assert_eq!(change(&above), (false, false));
         }
+    }
+
+    #[test]
+    fn old_secret_is_admitted_again_once_the_unchanged_file_is_back() {
+        let [new, old] = [(); 2].map(|()| Secret::generate().expect("random"));
+        let dir = tempfile::tempdir().expect("a directory");
+        let (there, away) = (dir.path().join("there"), dir.path().join("away"));
+        fs::create_dir(&there).expect("created");
+        let file = tempfile::NamedTempFile::new_in(&there).expect("a file");
+        fs::write(&file, &old).expect("written");
+        let tls = TlsConfig::from_secret_file(file.path()).expect("valid");
+        fs::write(&file, format!("{new} {old}")).expect("written");
+        tls.reload();
+        fs::rename(&there, &away).expect("moved");
+        tls.state().failing_since = Instant::now().checked_sub(RELOAD_GRACE);
+        tls.reload();
+        let closed = tls.server();
+        assert!(tls.is_closed_to_old_secrets());
+        fs::rename(&away, &there).expect("moved back");
+        wait_for_reload(&tls, &closed);
+        assert!(!tls.is_closed_to_old_secrets() && !tls.is_reload_overdue());
+    }
+
+    #[test]
+    fn certificate_for_browsers_is_replaced_by_one_that_no_node_could_use() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let (now, [cert, key]) = (
+            SystemTime::now(),
+            ["cert", "key"].map(|it| dir.path().join(it)),
+        );
+        renew(dir.path(), now - Duration::from_secs(60), now);
+        let tls = TlsConfig::for_browsers(&cert, &key).expect("valid");
+        let mut params = CertificateParams::new(vec!["a.example".to_owned()]).expect("a name");
+        params.extended_key_usages = vec![rcgen::ExtendedKeyUsagePurpose::ServerAuth];
+        let new_key = KeyPair::generate().expect("a key can be made");
+        let new = params.self_signed(&new_key).expect("it signs");
+        fs::write(cert, new.pem()).expect("written");
+        fs::write(key, new_key.serialize_pem()).expect("written");
+        tls.reload();
+        assert_eq!(tls.loaded().credentials.chain, [new.der().clone()]);
     }
 
     #[test]

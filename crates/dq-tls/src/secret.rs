@@ -10,6 +10,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
 
+use dq_os::file::{is_mount_point, is_on_read_only_mount};
 use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
 use rcgen::{
     BasicConstraints, Certificate, CertificateParams, DistinguishedName, DnType, IsCa, Issuer,
@@ -227,8 +228,8 @@ impl Content {
             .take(FILE_BYTES_MAX)
             .read_to_end(&mut bytes)
             .map_err(failed)?;
-        let others = file.metadata().map_err(failed)?.mode() & 0o006;
-        if others != 0 && !(others == 0o004 && is_provided_to_container(&file)) {
+        let mode = file.metadata().map_err(failed)?.mode();
+        if mode & 0o006 != 0 && !is_provided_to_container(&file, mode) {
             let why = format!(
                 "all users have access to it: run `chmod o= {}`, or in a container, mount it read-only or use DQ_SECRET",
                 path.display()
@@ -249,10 +250,13 @@ impl Content {
     }
 }
 
-/// Container runtimes mount a secret read-only, and let the container's one user read it as any user may. A sandbox of systemd, which
-/// gives each of its services an invocation id, also makes files read-only, but leaves them open to the machine's users.
-fn is_provided_to_container(file: &File) -> bool {
-    dq_os::file::is_on_read_only_mount(file) && std::env::var_os("INVOCATION_ID").is_none()
+/// Container runtimes let any user read a secret, since the container has only one. They mount it read-only, or as podman does, by
+/// itself and with the mode 0444. A sandbox of systemd, which gives each of its services an invocation id, also makes files
+/// read-only, but leaves them open to the machine's users.
+fn is_provided_to_container(file: &File, mode: u32) -> bool {
+    let is_provided = is_on_read_only_mount(file) && mode & 0o002 == 0
+        || is_mount_point(file) && mode & 0o222 == 0;
+    is_provided && std::env::var_os("INVOCATION_ID").is_none()
 }
 
 /// Explains why a secret's file cannot be read.

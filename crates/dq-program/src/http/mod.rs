@@ -183,7 +183,7 @@ impl Options {
             bail!("--http-cert needs a node with TLS: pass --secret-file too");
         }
         let certificate = certificate
-            .map(|(cert, key)| TlsConfig::from_pem(cert, key, cert))
+            .map(|(cert, key)| TlsConfig::for_browsers(cert, key))
             .transpose()?;
         let http = open("http", &self.http)?;
         let remote = (http.as_ref().map(|(_, local)| *local)).filter(|it| !is_loopback(*it));

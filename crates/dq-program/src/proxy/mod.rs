@@ -59,8 +59,8 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    /// Address to listen on, without TLS. Whoever connects gets the proxy's rights, so an address other than loopback needs
-    /// --insecure.
+    /// Address to listen on, without TLS. Its clients get the proxy's rights, so an address other than loopback, where anyone can
+    /// connect, needs --insecure.
     #[arg(long, value_name = "HOST:PORT")]
     listen: String,
     /// Address at which clients reach the proxy, if that is through a published port or a load balancer. Default: the
@@ -93,10 +93,13 @@ impl Options {
         let address = listener.local_addr()?;
         let config = tls.iter().cloned().fold(Config::new(), Config::tls);
         let config = within(config, PATIENCE).dial_timeout(REQUEST_TIMEOUT);
+        // A node on an abstract socket admits only its own user.
+        let is_privileged =
+            tls.is_some() || self.target.server.iter().any(|it| it.starts_with('@'));
         let proxy = Arc::new(Proxy {
             route: Route::new(config.clone(), self.target.store()),
             advertised: self.advertise.clone(),
-            users: users::protect(address, tls.is_some(), &self.allow_users)?,
+            users: users::protect(address, is_privileged, &self.allow_users)?,
             leadership: Leadership::new(),
             connections: Connections::new(),
         });
@@ -204,9 +207,9 @@ fn accept(proxy: &Arc<Proxy>, listener: &TcpListener) {
             let (shared, served) = (Arc::clone(proxy), Arc::clone(&connection));
             let serve = move || {
                 let users = shared.users.as_ref();
-                if users.is_none_or(|it| users::admits(it, &served.socket, origin)) {
-                    requests::serve(&shared, &served);
-                }
+                let refusal =
+                    users.and_then(|it| it.check(origin, served.socket.local_addr()).err());
+                requests::serve(&shared, &served, refusal);
                 shared.connections.remove(&served);
             };
             spawn("dq-proxy-client", serve).inspect_err(|_| proxy.connections.remove(&connection))

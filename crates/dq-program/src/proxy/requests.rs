@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use dq_client::internals::relay::{Commits, Route};
 use dq_wire::codes::wire::{BUSY, CANTOPEN, ERROR, MISUSE, NOTFOUND, PARSE, PROTOCOL};
-use dq_wire::header::{CLIENT_EXACT_REFUSALS, response_type};
+use dq_wire::header::{CLIENT_EXACT_REFUSALS, request_type, response_type};
 use dq_wire::pages::VFS_PAGES;
 use dq_wire::response::{ServerAddress, ServerEntry};
 use dq_wire::rights::Restrict;
@@ -35,19 +35,25 @@ struct Server<'c> {
     address: String,
     is_legacy: bool,
     has_answered: bool,
+    /// Why the client's user is not admitted.
+    refusal: Option<&'static str>,
     route: Route,
     session: Option<Session>,
 }
 
 /// Serves a connection until it ends. That closes its session on the leader, which frees the write lock.
-pub(super) fn serve(proxy: &Proxy, connection: &Connection) {
-    if let Ok(mut server) = Server::greet(proxy, connection) {
+pub(super) fn serve(proxy: &Proxy, connection: &Connection, refusal: Option<&'static str>) {
+    if let Ok(mut server) = Server::greet(proxy, connection, refusal) {
         while server.answer_next() {}
     }
 }
 
 impl<'c> Server<'c> {
-    fn greet(proxy: &'c Proxy, connection: &'c Connection) -> Result<Server<'c>, Failure> {
+    fn greet(
+        proxy: &'c Proxy,
+        connection: &'c Connection,
+        refusal: Option<&'static str>,
+    ) -> Result<Server<'c>, Failure> {
         let mut client = Client::new(&connection.socket)?;
         let is_legacy = client.shake_hands()?;
         if !proxy.connections.keep(connection) {
@@ -62,6 +68,7 @@ impl<'c> Server<'c> {
             address: proxy.advertised.clone().unwrap_or_else(local),
             is_legacy,
             has_answered: false,
+            refusal,
             route: proxy.route.clone(),
             session: None,
         })
@@ -111,6 +118,11 @@ impl<'c> Server<'c> {
 
     /// Handles a request, with the checks of a node in the same order.
     fn handle(&mut self, Message { header, body, .. }: &Message) -> Result<(), Failure> {
+        // If these failed, go-dqlite would look for a leader for ever, and never show the reason.
+        let is_search = matches!(header.kind, request_type::LEADER | request_type::CLIENT);
+        if let Some(refusal) = self.refusal.filter(|_| !is_search) {
+            return Err(Failure::new(1, refusal));
+        }
         if let Some(restrict) = Restrict::from_message(header, body) {
             return self.restrict(restrict.map_err(|_| Failure::Close)?);
         }

@@ -153,16 +153,19 @@ fn weak_or_public_secret_is_refused() {
 
 #[test]
 #[ignore = "needs root"]
-fn public_secret_on_a_read_only_mount_is_accepted_except_under_systemd() {
+fn public_secret_of_a_container_is_accepted_except_under_systemd() {
     if !nix::unistd::geteuid().is_root() {
         return dq_blackbox::servers::skip("mounting needs root");
     }
     let dir = TempDir::new().unwrap();
     let file = write(&dir, "secret", &new_secret());
-    for (mode, is_service, is_accepted) in [
-        (0o444, false, true),
-        (0o444, true, false),
-        (0o666, false, false),
+    for (mode, mount, is_service, is_accepted) in [
+        (0o444, "bind,ro", false, true),
+        (0o644, "bind,ro", false, true),
+        (0o444, "bind", false, true),
+        (0o644, "bind", false, false),
+        (0o666, "bind,ro", false, false),
+        (0o444, "bind,ro", true, false),
     ] {
         fs::set_permissions(&file, Permissions::from_mode(mode)).unwrap();
         let mut command = std::process::Command::new("unshare");
@@ -170,9 +173,12 @@ fn public_secret_on_a_read_only_mount_is_accepted_except_under_systemd() {
             "--mount",
             "sh",
             "-ec",
-            r#"mount -o bind,ro "$1" "$1"; exec "$0" secret "$1""#,
+            r#"mount -o $2 "$1" "$1"; exec "$0" secret "$1""#,
         ]);
-        command.arg(Kind::Dq.program().unwrap()).arg(&file);
+        command
+            .arg(Kind::Dq.program().unwrap())
+            .arg(&file)
+            .arg(mount);
         command
             .env_remove("INVOCATION_ID")
             .envs(is_service.then_some(("INVOCATION_ID", "1")));
@@ -194,7 +200,8 @@ fn plain_http_to_a_port_with_tls_is_told_to_use_https() {
         write(&dir, "secret", &new_secret()),
         free_address().unwrap(),
     );
-    let _server = start(Kind::Dq, options(1, &file).with(&["--http", &http]));
+    let server = start(Kind::Dq, options(1, &file).with(&["--http", &http]));
+    assert_contains!(dq_blackbox::http::get(server.address(), "/").body, "--http");
     for path in ["/", "/db/query?q=SELECT+1"] {
         let response = dq_blackbox::http::get(&http, path);
         assert_eq!(response.status, 400);
@@ -734,9 +741,7 @@ fn embedded_node_on_loopback_admits_only_its_own_user() {
         } else {
             "only its own user"
         };
-        wait_for(expected, || {
-            ask_for_leader_as(65534, &address).contains(expected)
-        });
+        wait_for(expected, || ask_as(65534, &address).contains(expected));
         node.stop().unwrap();
     }
 }
@@ -752,7 +757,8 @@ fn proxy_lends_its_secret_only_to_the_users_that_it_is_given() {
     let server = start(Kind::Dq, options(1, &file));
     for (allowed, admitted) in [
         (None, [false, false]),
-        (Some("daemon, 4000"), [true, false]),
+        (Some(""), [false, false]),
+        (Some("daemon, 4000,"), [true, false]),
         (Some("*"), [true, true]),
     ] {
         let mut options = Options::default();
@@ -767,7 +773,7 @@ fn proxy_lends_its_secret_only_to_the_users_that_it_is_given() {
                 } else {
                     "--allow-users"
                 };
-                assert_contains!(ask_for_leader_as(user, proxy.address()), expected);
+                assert_contains!(ask_as(user, proxy.address()), expected);
             }
             let logged = proxy.log().matches(&format!("of user {user}:")).count();
             assert_eq!(logged, usize::from(!is_admitted));
@@ -779,10 +785,10 @@ fn proxy_lends_its_secret_only_to_the_users_that_it_is_given() {
     proxy("--listen=0.0.0.0:0 --insecure --allow-users=4000").fails_with("cannot be told apart");
 }
 
-/// Returns the response that a process of this user gets.
-fn ask_for_leader_as(user: u32, address: &str) -> String {
-    // The protocol's version, and a request for the leader.
-    let request = r"\1\0\0\0\0\0\0\0\1\0\0\0\0\0\0\0\0\0\0\0\0\0\0\0";
+/// Returns the response to a request for the members that a process of this user gets.
+fn ask_as(user: u32, address: &str) -> String {
+    // The protocol's version, and the request.
+    let request = r"\1\0\0\0\0\0\0\0\1\0\0\0\20\0\0\0\0\0\0\0\0\0\0\0";
     let port = address.replace(':', "/");
     let script = format!("exec 3<>/dev/tcp/{port}; printf '{request}' >&3; dd bs=400 count=1 <&3");
     let mut stranger = std::process::Command::new("bash");

@@ -221,8 +221,10 @@ impl Listener {
                 if let Some(users) = users
                     && let Err(refusal) = users.check(peer, stream.local_addr())
                 {
+                    let (message, mut response) = (refusal.as_bytes(), Vec::new());
+                    dq_wire::Response::Failure { code: 1, message }.encode(&mut response);
                     // The client is refused whether or not it gets this.
-                    let _ = io::Write::write(&mut &stream, &refusal);
+                    let _ = io::Write::write(&mut &stream, &response);
                     return Ok(None);
                 }
                 // A failure only costs latency, not correctness.

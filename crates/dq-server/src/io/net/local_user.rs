@@ -8,7 +8,6 @@ use std::os::fd::OwnedFd;
 use std::sync::{Arc, Mutex};
 
 use dq_os::lock;
-use dq_wire::Response;
 
 /// How many refused users are logged. One user can own thousands of ids through user namespaces.
 const LOGGED_MAX: usize = 1000;
@@ -53,8 +52,12 @@ impl LocalUsers {
     /// Checks a connection from `peer` that was accepted at `local`.
     ///
     /// # Errors
-    /// The response that tells the client why it may not stay.
-    pub fn check(&self, peer: SocketAddr, local: io::Result<SocketAddr>) -> Result<(), Vec<u8>> {
+    /// What to tell a client that is not admitted.
+    pub fn check(
+        &self,
+        peer: SocketAddr,
+        local: io::Result<SocketAddr>,
+    ) -> Result<(), &'static str> {
         let Shared {
             kernel,
             further,
@@ -71,9 +74,7 @@ impl LocalUsers {
                 log::warn!("refused a connection of user {user}: {refusal}");
             }
         }
-        let (message, mut response) = (refusal.as_bytes(), Vec::new());
-        Response::Failure { code: 1, message }.encode(&mut response);
-        Err(response)
+        Err(refusal)
     }
 }
 

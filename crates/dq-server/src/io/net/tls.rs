@@ -174,6 +174,10 @@ const REPEAT_LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// The interval between checks for reloaded files.
 const REVOCATION_INTERVAL: Duration = Duration::from_millis(500);
 
+/// The response to a browser.
+const NOT_FOR_HTTP: &str = "HTTP/1.0 400 Bad Request\r\nContent-Type: text/plain\r\nContent-Length: 82\r\n\r\n\
+    This port is for dq's nodes and clients. A node serves HTTP at its --http address.";
+
 const WAKER: usize = 0;
 
 /// A connection that the handshake thread has admitted.
@@ -533,6 +537,11 @@ impl Handshake {
                 }
                 if !is_tls(&first) && tls.allows_plain() {
                     return Ok(Progress::Done);
+                }
+                // The name of an HTTP method. dqlite's protocol begins with its version.
+                if first.iter().all(u8::is_ascii_uppercase) {
+                    let _ = self.stream.write(NOT_FOR_HTTP.as_bytes());
+                    return Err(HandshakeError::NotTls);
                 }
                 if !is_tls(&first) {
                     // Send the error as a response to the client's first request, so that the client displays it.
