@@ -1,7 +1,7 @@
 //! Files and directories that get their final name only once they are durable, and the wording of I/O errors and sizes.
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
-use std::io::Read;
+use std::io::{Read, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::{fmt, io};
@@ -170,6 +170,37 @@ impl fmt::Display for HumanBytes {
             if power == 0 { 0 } else { 2 },
         );
         write!(f, "{amount:.decimals$} {unit}")
+    }
+}
+
+/// Bytes between two syncs. This bounds how long a node on the same disk can be stalled.
+const SYNC_INTERVAL: usize = 16 << 20;
+
+/// Writes to a file, and syncs it every [`SYNC_INTERVAL`].
+pub(crate) struct Syncing<'f> {
+    file: &'f File,
+    unsynced: usize,
+}
+
+impl Syncing<'_> {
+    pub(crate) fn new(file: &File) -> Syncing<'_> {
+        Syncing { file, unsynced: 0 }
+    }
+}
+
+impl Write for Syncing<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if self.unsynced >= SYNC_INTERVAL {
+            self.file.sync_data()?;
+            self.unsynced = 0;
+        }
+        self.file
+            .write(bytes)
+            .inspect(|count| self.unsynced += count)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
     }
 }
 

@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use dq_server::Node;
 
-use crate::encryption::Recipient;
-use crate::scheduled::{
-    Local, Progress, Retention, Settings, Source, StandingBy, Writer, check_interval,
-    check_tick_interval,
-};
+use crate::format::encryption::Recipient;
+use crate::format::retention::Retention;
 use crate::store::{self, Location, Store};
+use crate::writer::{
+    Local, Progress, Settings, Source, StandingBy, Writer, check_interval, check_tick_interval,
+};
 
 /// The running backups of a node. It does not keep the node running.
 ///

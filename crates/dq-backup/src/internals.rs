@@ -1,19 +1,20 @@
 //! What the commands of the `dq-server` binary need besides the public API. Not a stable API.
 
-pub use crate::continuous::history::History;
-pub use crate::continuous::periods::Period;
-pub use crate::continuous::replay::replay;
-pub use crate::continuous::time::Time;
-pub use crate::download::Download;
-pub use crate::encryption::{Identities, Recipient};
-pub use crate::follow::source::RemoteSource;
-pub use crate::scheduled::{
-    INCOMPLETE, POLL_INTERVAL, RETRY, Retention, Settings, TakeOver, Writer, check_interval,
-    check_tick_interval,
+pub use crate::archive::history::History;
+pub use crate::archive::periods::Period;
+pub use crate::archive::replay::replay;
+pub use crate::archive::stored::{Fetched, Files, Provenance, Stored, file_name, quoted};
+pub use crate::format::encryption::{Identities, Recipient};
+pub use crate::format::retention::Retention;
+pub use crate::format::selection::is_user_data;
+pub use crate::format::time::Time;
+pub use crate::format::timing::RETRY;
+pub use crate::staging::download::Download;
+pub use crate::staging::write::{BackupDir, Content, Written, file_pages, write_file};
+pub use crate::writer::follow::source::RemoteSource;
+pub use crate::writer::{
+    INCOMPLETE, POLL_INTERVAL, Settings, TakeOver, Writer, check_interval, check_tick_interval,
 };
-pub use crate::selection::is_user_data;
-pub use crate::stored::{Fetched, Files, Provenance, Stored, file_name, quoted};
-pub use crate::write::{BackupDir, Content, Written, file_pages, write_file};
 
 /// Checks the settings as a start does, for a node that has not started yet.
 pub fn check_settings(builder: crate::BackupBuilder) -> Result<(), crate::Error> {
@@ -21,7 +22,7 @@ pub fn check_settings(builder: crate::BackupBuilder) -> Result<(), crate::Error>
 }
 
 pub mod file_names {
-    pub use crate::file_names::{database, encoded};
+    pub use crate::format::file_names::{database, encoded};
 }
 
 pub mod files {
@@ -38,7 +39,9 @@ pub mod sqlite_file {
 }
 
 pub mod store {
-    pub use crate::store::{Entry, Location, State, Store, Unavailable, parse, refuse_secrets};
+    pub use crate::format::entry::{Entry, State};
+    pub use crate::store::{Location, Store, parse, refuse_secrets};
+    pub use crate::unavailable::Unavailable;
 }
 
 pub mod temporary {

@@ -32,28 +32,27 @@
 #[macro_use(bail)]
 extern crate dq_os;
 
-mod continuous;
-mod download;
-#[cfg_attr(not(feature = "encryption"), path = "encryption/disabled.rs")]
-mod encryption;
-mod file_names;
+// From the bottom up. Each uses only those before it.
 mod files;
-mod follow;
+mod progress;
+mod temporary;
+mod unavailable;
+
+mod format;
+
+mod staging;
+
+mod store;
+
+mod archive;
+
+mod writer;
+
 mod handle;
 #[doc(hidden)]
 pub mod internals;
-mod manifest;
-mod packing;
-mod progress;
-mod scheduled;
-mod selection;
-mod store;
-mod stored;
-mod strangers;
-mod temporary;
-mod write;
 
+use crate::format::selection::{is_selected, is_user_data};
 pub use crate::handle::{Backup, BackupBuilder, Error};
-use crate::selection::{is_selected, is_user_data};
 
 type Result<T, E = Box<dyn std::error::Error>> = std::result::Result<T, E>;

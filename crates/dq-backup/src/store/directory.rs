@@ -12,13 +12,13 @@ use bytes::Bytes;
 use dq_os::disk::Space;
 use dq_raft::log::identity::CLUSTER_FILE;
 
-use super::{
-    Content, Entry, Item, Response, SMALL, Sink, State, Store, Unavailable, failed_at, join,
-};
+use super::{Content, Item, SMALL, Sink, Store, join};
 use crate::Result;
 use crate::files::{HumanBytes, UNFINISHED, parent};
-use crate::manifest::MANIFEST;
-use crate::write::BackupDir;
+use crate::format::entry::{Entry, State};
+use crate::format::manifest::MANIFEST;
+use crate::staging::write::BackupDir;
+use crate::unavailable::{Response, Unavailable, failed_at};
 
 /// Bytes that a backup leaves free on the data directory's disk.
 pub(crate) const FREE_MIN: u64 = 512 << 20;

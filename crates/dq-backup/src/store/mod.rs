@@ -14,7 +14,6 @@
 //! count as complete. Earlier releases wrote the backup's name there.
 
 mod directory;
-mod entry;
 mod parallel;
 #[cfg(feature = "s3")]
 mod s3;
@@ -24,18 +23,19 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::{fmt, fs, io};
+use std::{fmt, fs};
 
 use bytes::Bytes;
 
 pub(crate) use self::directory::{Directory, FREE_MIN, check_free_space};
-pub use self::entry::{Entry, State};
 pub(crate) use self::parallel::in_parallel;
 pub use self::secrets::refuse_secrets;
-use super::manifest::{MANIFEST, Record};
-use super::write::BackupDir;
 use crate::Result;
-use crate::files::{UNFINISHED, at};
+use crate::files::UNFINISHED;
+use crate::format::entry::Entry;
+use crate::format::manifest::{MANIFEST, Record};
+use crate::staging::write::BackupDir;
+use crate::unavailable::{Response, failed_at};
 
 /// Suffix of the object that marks a backup as complete.
 const COMPLETE: &str = ".complete";
@@ -45,12 +45,6 @@ const ID_FILE: &str = ".dq-store";
 
 /// The size to expect of an object that has not been listed, such as a manifest.
 pub(crate) const SMALL: u64 = 64 << 10;
-
-/// A failure that says nothing about the backups, such as an outage or a missing key. It must never be taken for damage.
-#[derive(Debug, Clone)]
-pub struct Unavailable(pub(crate) String);
-
-pub(crate) type Response<T> = Result<T, Unavailable>;
 
 /// Receives the parts of an object.
 pub(crate) type Sink<'a> = &'a mut dyn FnMut(&[u8]) -> Response<()>;
@@ -267,22 +261,22 @@ impl Location {
     }
 }
 
-impl fmt::Display for Unavailable {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
-impl std::error::Error for Unavailable {}
-
-pub(crate) fn failed_at(path: &Path) -> impl Fn(io::Error) -> Unavailable {
-    move |error| Unavailable(at(path, &error))
-}
-
 /// Joins two parts of a path, either of which may be empty.
 pub(crate) fn join(directory: &str, name: &str) -> String {
     match (directory, name) {
         ("", path) | (path, "") => path.to_owned(),
         _ => format!("{directory}/{name}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn location_is_a_directory_or_a_bucket() {
+        assert!(matches!(parse("/backup"), Ok(Location::Directory(_))));
+        assert!(parse("ftp://host/dir").is_err());
+        assert!(parse("").is_err());
     }
 }

@@ -4,7 +4,7 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::{iter, thread};
 
-use super::Response;
+use crate::unavailable::Response;
 
 const REQUESTS_MAX: usize = 32;
 

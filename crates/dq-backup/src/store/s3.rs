@@ -27,8 +27,9 @@ use tokio::sync::{oneshot, watch};
 use self::failure::Failure;
 use self::settings::Settings;
 use self::upload::Upload;
-use super::{Item, Response, Sink, Store, Unavailable, failed_at, join};
+use super::{Item, Sink, Store, join};
 use crate::Result;
+use crate::unavailable::{Response, Unavailable, failed_at};
 
 /// A request is repeated if the store sends nothing for this long. Each repetition waits twice as long.
 const SILENCE_MAX: Duration = Duration::from_secs(10);

@@ -558,14 +558,10 @@ fn restore_does_not_blame_the_backup_for_tmpdir() {
 fn log_filter_selects_the_messages_of_backups() {
     let (_dir, location) = location();
     let mut options = location.options(Options::quick(1), "20ms");
-    let filter = "dq_server::backup::scheduled=info";
+    let filter = "dq_server::backup::writer::full=info";
     options.environment.push(("RUST_LOG".into(), filter.into()));
     let server = testutil::start(Kind::Dq, options);
     write([&server], "first");
-    wait_for_log(
-        TIMEOUT,
-        &server,
-        "dq_server::backup::scheduled::full] backup ",
-    );
+    wait_for_log(TIMEOUT, &server, "dq_server::backup::writer::full] backup ");
     assert!(!server.log().contains("a new stream"), "{}", server.log());
 }

@@ -160,8 +160,8 @@ fn one_line(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::super::transport;
     use super::*;
+    use crate::store::s3::transport;
 
     fn failure(status: u16, body: &str) -> Option<Failure> {
         let status = StatusCode::from_u16(status).expect("a status");

@@ -10,7 +10,7 @@ use object_store::path::Path as Key;
 
 use super::failure::Failure;
 use super::{ABORT, Bucket, PART_MIN, READ, SILENCE_MAX, WRITE, ranges};
-use crate::store::{Response, Unavailable};
+use crate::unavailable::{Response, Unavailable};
 
 /// Maximum number of parts in a multipart upload.
 const PARTS_MAX: u64 = 10_000;
