@@ -223,6 +223,7 @@ impl Connection {
         let (mut first, deadline) = ([0], Instant::now() + HANDSHAKE);
         if tls.is_some() {
             // A request begins with the name of its method, and a handshake with a control character.
+            // After an error or a timeout, the connection counts as plain, and its next read reports the failure.
             let _ = timeout_at(deadline, stream.peek(&mut first)).await;
         }
         let served = match tls {

@@ -540,6 +540,7 @@ impl Handshake {
                 }
                 // The name of an HTTP method. dqlite's protocol begins with its version.
                 if first.iter().all(u8::is_ascii_uppercase) {
+                    // The client is refused whether or not it gets this.
                     let _ = self.stream.write(NOT_FOR_HTTP.as_bytes());
                     return Err(HandshakeError::NotTls);
                 }
