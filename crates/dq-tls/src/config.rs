@@ -1,11 +1,11 @@
 //! Builds the TLS configuration from certificates or a secret, and reloads it when their files change.
 
-use std::fmt;
 use std::net::IpAddr;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant, SystemTime};
+use std::{fmt, fs};
 
 use dq_os::file::anchored;
 use dq_wire::rights::Rights;
@@ -22,6 +22,7 @@ use crate::files::Credentials;
 use crate::groups::Servers;
 use crate::peer::{self, Peer};
 use crate::revocation::Revocations;
+use crate::rotation::Rotation;
 use crate::secret::{Content, Secret};
 use crate::trust::Trust;
 use crate::verify::{MemberHosts, OptionalCertificate, Verifier};
@@ -64,6 +65,8 @@ struct State {
     failing_since: Option<Instant>,
     checked_at: Instant,
     expiry: ExpiryTracker,
+    /// Where a node keeps the history of its secrets.
+    history_file: Option<PathBuf>,
 }
 
 #[derive(Clone)]
@@ -206,6 +209,25 @@ impl TlsConfig {
         dq_os::lock(&self.0.files.member_hosts).extend(hosts);
     }
 
+    /// Keeps the order in which the secrets have arrived in this file, so that it outlasts a restart.
+    #[doc(hidden)]
+    pub fn keep_history_in(&self, file: PathBuf) {
+        if !self.is_from_secret() {
+            return;
+        }
+        let (files, mut state) = (&self.0.files, dq_os::lock(&self.0.state));
+        // If either file is unreadable, the order of the lines stands.
+        let history = Rotation::decode(&fs::read_to_string(&file).unwrap_or_default());
+        if state.loaded.credentials.trusted.len() > 1
+            && let Ok(loaded) = files.load(Some(&state.loaded), &history)
+            && loaded.rejection.is_none()
+        {
+            state.install(files, loaded);
+        }
+        state.history_file = Some(file);
+        state.save_history();
+    }
+
     /// Allows connections without TLS too, while a cluster turns it on. Methods that reload the files undo this.
     #[doc(hidden)]
     #[must_use]
@@ -271,7 +293,7 @@ impl TlsConfig {
     fn load(files: Files) -> Result<TlsConfig, TlsError> {
         // Take the fingerprint first, so that a change during loading is noticed at the next check.
         let fingerprint = files.fingerprint();
-        let loaded = Arc::new(files.load(None)?);
+        let loaded = Arc::new(files.load(None, &Rotation::default())?);
         let state = State {
             expiry: ExpiryTracker::new(loaded.expiries.clone()),
             loaded,
@@ -279,6 +301,7 @@ impl TlsConfig {
             refused: None,
             failing_since: None,
             checked_at: Instant::now(),
+            history_file: None,
         };
         let state = Mutex::new(state);
         Ok(TlsConfig(Arc::new(Shared { files, state }), Plain::Refused))
@@ -486,7 +509,7 @@ impl State {
     fn read(&mut self, files: &Files, fingerprint: Fingerprint) {
         let previous = &*self.loaded;
         let usable = files
-            .load(Some(previous))
+            .load(Some(previous), &previous.credentials.rotation)
             .and_then(|new| match &new.rejection {
                 Some(why) if self.loaded.rejection.is_none() && !files.is_for_browsers => {
                     Err(files.rejection_error(why))
@@ -498,6 +521,7 @@ impl State {
                 log::info!("{}: read again", files.certificate.display());
                 self.expiry = ExpiryTracker::new(loaded.expiries.clone());
                 self.install(files, loaded);
+                self.save_history();
                 self.fingerprint = fingerprint;
                 (self.refused, self.failing_since) = (None, None);
             }
@@ -517,6 +541,17 @@ impl State {
         }
     }
 
+    /// The file is not synced, since this may run on the event loop, and its loss only brings back the order of the lines.
+    fn save_history(&self) {
+        let history = self.loaded.credentials.rotation.encode();
+        if let Some(file) = &self.history_file
+            && !fs::read_to_string(file).is_ok_and(|it| it == history)
+            && let Err(error) = fs::write(file, history)
+        {
+            log::warn!("cannot write {}: {error}", file.display());
+        }
+    }
+
     fn is_overdue(&self) -> bool {
         let has_secrets = !self.loaded.credentials.rotation.by_age.is_empty();
         has_secrets && (self.failing_since).is_some_and(|it| it.elapsed() >= RELOAD_GRACE)
@@ -527,7 +562,7 @@ impl State {
         let Credentials {
             trusted, rotation, ..
         } = &self.loaded.credentials;
-        if rotation.is_closed || trusted.len() == 1 || !rotation.added.contains(&trusted[0]) {
+        if rotation.is_closed || trusted.len() == 1 || !rotation.is_first_new {
             return;
         }
         let mut credentials = self.loaded.credentials.clone();
@@ -643,15 +678,14 @@ impl Files {
         })
     }
 
-    fn load(&self, previous: Option<&Loaded>) -> Result<Loaded, TlsError> {
+    fn load(&self, previous: Option<&Loaded>, rotation: &Rotation) -> Result<Loaded, TlsError> {
         let paths = [&self.certificate, &self.key, &self.authorities].map(PathBuf::as_path);
         let read_pem = || Credentials::read(paths);
-        let rotation = previous.map_or_default(|it| it.credentials.rotation.clone());
         let credentials = match &self.source {
             Source::Pem => read_pem(),
-            Source::Secret(secret) => secret.credentials(&self.hosts, &rotation),
+            Source::Secret(secret) => secret.credentials(&self.hosts, rotation),
             Source::SecretFile => match Content::read(paths[0], previous.is_some())? {
-                Content::Secret(secret) => secret.credentials(&self.hosts, &rotation),
+                Content::Secret(secret) => secret.credentials(&self.hosts, rotation),
                 Content::Issued => read_pem(),
             },
         }?;
@@ -797,7 +831,7 @@ impl std::error::Error for TlsError {}
 
 #[cfg(test)]
 pub(crate) mod tests {
-    use std::fs::{self, File};
+    use std::fs::File;
     use std::thread;
 
     use rcgen::{CertificateParams, KeyPair, date_time_ymd};
@@ -866,6 +900,28 @@ pub(crate) mod tests {
         assert!(
             !new.trust
                 .withdraws_chain(&old, rustls::pki_types::UnixTime::now())
+        );
+    }
+
+    #[test]
+    fn history_of_the_secrets_outlasts_a_restart() {
+        let [new, old] = [(); 2].map(|()| Secret::generate().expect("random"));
+        let dir = tempfile::tempdir().expect("a directory");
+        let start = |secrets: &str| {
+            let tls = TlsConfig::from_secret(secrets).expect("valid");
+            tls.keep_history_in(dir.path().join("history"));
+            tls.loaded().credentials.rotation.clone()
+        };
+        let before = start(&old).by_age;
+        let appended = start(&format!("{old} {new}"));
+        assert_eq!(
+            (&appended.by_age[0], appended.is_first_new),
+            (&before[0], false)
+        );
+        let swapped = start(&format!("{new} {old}"));
+        assert_eq!(
+            (swapped.by_age, swapped.is_first_new),
+            (appended.by_age, true)
         );
     }
 

@@ -163,14 +163,15 @@ impl Secret {
             trusted.push(authority.certificate()?.into());
             authorities.push(authority);
         }
-        let rotation = before.with(&trusted);
+        let ids = Vec::from_iter(self.0.iter().map(|secret| id(secret)));
+        let rotation = before.with(&ids);
         let joint = self.joint_authority()?;
         let (certificate, key) = joint.as_ref().unwrap_or(&authorities[0]).issue(&params)?;
         let mut chain = vec![certificate.into()];
         if let Some(joint) = &joint {
             // OpenSSL tries only the first of these. Files from before the rotation need the oldest, and later ones have their own.
             let lines = rotation.by_age.iter();
-            for line in lines.filter_map(|ca| trusted.iter().position(|it| it == ca)) {
+            for line in lines.filter_map(|id| ids.iter().position(|it| it == id)) {
                 chain.push(authorities[line].sign(joint)?.into());
             }
         }
@@ -195,7 +196,7 @@ impl Authority {
     /// Ed25519 signatures are deterministic, so every machine gets the same certificate from this.
     fn of(secret: &str) -> Result<Authority, rcgen::Error> {
         let key = KeyPair::try_from([&KEY_PREFIX[..], &derive(secret, "authority")].concat())?;
-        let name = format!("{AUTHORITY}{}", hex(&derive(secret, "name")[..4]));
+        let name = format!("{AUTHORITY}{}", id(secret));
         let mut params = timeless(CertificateParams::default(), &name);
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
@@ -248,6 +249,11 @@ impl Content {
         }
         Secret::parse(&text, path).map(Content::Secret)
     }
+}
+
+/// Returns the public ID of a secret.
+fn id(secret: &str) -> String {
+    hex(&derive(secret, "name")[..4])
 }
 
 /// Container runtimes let any user read a secret, since the container has only one. They mount it read-only, or as podman does, by

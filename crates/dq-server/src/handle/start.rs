@@ -44,6 +44,9 @@ use crate::{join, node};
 /// segment.
 pub const FILES_RESERVED: u64 = 64;
 
+/// Records which of the node's secrets is the oldest.
+const SECRET_HISTORY_FILE: &str = "dq-secret-ids";
+
 /// By default, snapshots of more data than this are checkpoints, even if the data fits in memory.
 const CHECKPOINT_ABOVE: u64 = 1 << 30;
 
@@ -370,6 +373,9 @@ impl NodeBuilder {
         } = prepared;
         let (id, address) = (candidate.id, candidate.address.clone());
         super::sqlite_versions::record(dir.disk());
+        if let Some(tls) = &self.tls {
+            tls.keep_history_in(self.dir.join(SECRET_HISTORY_FILE));
+        }
         let known = self.known(&candidate);
         // The application's dialer resolves names by itself, if they are host names at all.
         let names = self

@@ -361,7 +361,7 @@ fn openssl_accepts_a_node_throughout_a_rotation() {
         let dir = TempDir::new().unwrap();
         let (old, new, http) = (new_secret(), new_secret(), free_address().unwrap());
         let file = write(&dir, "secret", &old);
-        let server = start(Kind::Dq, options(1, &file).with(&["--http", &http]));
+        let mut server = start(Kind::Dq, options(1, &file).with(&["--http", &http]));
         let connects = |issued: &Path| {
             let mut curl = std::process::Command::new("curl");
             curl.args(["-fsS", "--noproxy", "*", &format!("https://{http}/livez")]);
@@ -376,6 +376,8 @@ fn openssl_accepts_a_node_throughout_a_rotation() {
                 admits(with_secret(&new), &server)
             });
             assert!(connects(&before));
+            server.restart().expect("it restarts");
+            wait_for("it still knows the older one", || connects(&before));
         }
         write(&dir, "secret", &format!("{new}{old}"));
         wait_for("it has the new secret", || {
