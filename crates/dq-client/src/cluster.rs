@@ -207,12 +207,12 @@ impl<'c> Cluster<'c> {
         empty(&mut self.connect_to(address)?, &Request::Weight { weight })
     }
 
-    /// Returns the leader's non-empty databases, sorted by name.
+    /// Returns the leader's non-empty databases, sorted by name. dq's own, whose names begin with `.dq-`, are left out.
     ///
     /// # Errors
     /// Returns [`ErrorKind::Protocol`] if the leader runs C dqlite, which cannot list databases.
     pub fn databases(&self) -> Result<Vec<DatabaseInfo>> {
-        list_databases(&mut self.connect()?, database_info)
+        user_databases(&mut self.connect()?)
     }
 
     /// Like [`Cluster::databases`], as far as the node at `address` has applied the log.
@@ -221,7 +221,7 @@ impl<'c> Cluster<'c> {
     /// Fails if the node is unreachable.
     #[doc(hidden)]
     pub fn databases_at(&self, address: &str) -> Result<Vec<DatabaseInfo>> {
-        list_databases(&mut self.connect_to(address)?, database_info)
+        user_databases(&mut self.connect_to(address)?)
     }
 
     /// Returns the names of the non-empty databases as bytes, since they are not necessarily UTF-8.
@@ -487,9 +487,13 @@ pub(crate) fn list_databases<T>(
     Ok(databases)
 }
 
-fn database_info(name: &[u8], bytes: u64) -> DatabaseInfo {
-    let name = lossy(name);
-    DatabaseInfo { name, bytes }
+fn user_databases(conn: &mut Conn) -> Result<Vec<DatabaseInfo>> {
+    let mut databases = list_databases(conn, |name, bytes| DatabaseInfo {
+        name: lossy(name),
+        bytes,
+    })?;
+    databases.retain(|it| !dq_wire::catalog::is_internal(it.name.as_bytes()));
+    Ok(databases)
 }
 
 /// Calls `f` with the column names and values of each row of the response.

@@ -61,6 +61,7 @@
 
 pub mod batch;
 #[cfg(feature = "cluster-yaml")]
+pub mod catalog;
 pub mod cluster_yaml;
 pub mod codec;
 pub mod codes;

@@ -2,17 +2,17 @@
 //!
 //! Runs and log indexes give the order of the states. Times are only labels: each run has those of its writer's clock.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::lineage::Lineage;
 use super::periods::{Period, Survey};
 use super::runs::{LAST, Runs, damaged_ticks};
 use super::stored::{Origin, Stored};
-use super::strangers;
 use crate::Result;
 use crate::format::entry::{Entry, State};
-use crate::format::position::{Position, Run};
+use crate::format::position::Position;
 use crate::format::time::Time;
 use crate::format::timing::{CONFIRMED_FOR, IDLE_MAX, RETRY};
 use crate::store::{Store, in_parallel};
@@ -25,7 +25,7 @@ pub(crate) struct Base {
     pub(crate) position: Position,
 }
 
-/// The streams of a store.
+/// The streams of a store's owner and of its predecessors.
 pub struct History {
     pub(crate) store: Arc<dyn Store>,
     pub(crate) runs: Runs,
@@ -33,8 +33,9 @@ pub struct History {
     pub(crate) bases: Vec<Base>,
     /// The ticks that have failed [`History::verify`].
     pub(crate) damaged: BTreeSet<Position>,
-    /// The backups that another cluster has added, which are left out together with their streams.
-    pub strangers: Vec<Entry>,
+    lineage: Lineage,
+    /// The backups that are not part of it.
+    foreign: Vec<(Entry, Origin)>,
     /// The backups that are not encrypted, although an earlier one is. No writer adds such a backup.
     unencrypted: Vec<Entry>,
     /// The newest complete backup without a stream.
@@ -46,9 +47,27 @@ pub struct History {
 impl History {
     /// Reads the manifests of these backups, which are in the order of their names.
     pub fn read(store: &Arc<dyn Store>, entries: &[Entry]) -> Result<History> {
+        History::of(store, entries, Lineage::read(&**store)?, false)
+    }
+
+    /// Like [`History::read`], for the lineage of the first of these backups, whoever owns the store.
+    pub fn read_from_first(store: &Arc<dyn Store>, entries: &[Entry]) -> Result<History> {
+        let lineage = Lineage::read(&**store).unwrap_or_else(|error| {
+            log::warn!("{error}");
+            Lineage::default()
+        });
+        History::of(store, entries, lineage, true)
+    }
+
+    fn of(
+        store: &Arc<dyn Store>,
+        entries: &[Entry],
+        mut lineage: Lineage,
+        follows_first: bool,
+    ) -> Result<History> {
         let complete = entries.iter().filter(|it| it.state != State::Unfinished);
         let complete: Vec<Entry> = complete.copied().collect();
-        let read = |entry: &Entry| Ok(Stored::of(store, &entry.name()).origin());
+        let read = |entry: &Entry| Ok(Origin::read(&**store, &entry.name()));
         let (mut origins, mut unread) = (Vec::new(), None);
         for (&entry, origin) in complete.iter().zip(in_parallel(&complete, |_| 0, read)) {
             match origin? {
@@ -61,20 +80,19 @@ impl History {
                 }
             }
         }
-        let strangers = strangers::among(&**store, &origins)?;
-        let mut runs = Runs::list(&**store)?;
-        let (foreign, own): (Vec<_>, Vec<_>) =
-            (origins.iter()).partition(|(entry, _)| strangers.contains(entry));
-        let has_stream = |backups: &[&(Entry, Origin)], run: &Run| {
-            let mut positions = backups.iter().filter_map(|(_, origin)| origin.position);
-            positions.any(|it| it.run.stream == run.stream)
-        };
-        (runs.0).retain(|run| has_stream(&own, run) || !has_stream(&foreign, run));
-        let beside = strangers::runs_beside(&runs, &foreign, &own);
-        runs.0.retain(|run| beside.iter().all(|(_, it)| it != run));
+        let from = &**store;
+        let mut foreign = lineage.foreign_among(from, &origins)?;
+        if let Some((entry, origin)) = origins.first().filter(|_| follows_first)
+            && (foreign.contains(entry) || lineage.tenure.is_none())
+        {
+            lineage = Lineage::of(from, origin.owner.clone())?;
+            foreign = lineage.foreign_among(from, &origins)?;
+        }
+        let mut runs = lineage.runs_given(from, Some(&origins))?;
+        let foreign = Vec::from_iter(origins.extract_if(.., |(entry, _)| foreign.contains(entry)));
         let (mut bases, mut plain, mut unencrypted) = (Vec::new(), None, Vec::new());
         let mut was_encrypted = false;
-        for &(entry, ref origin) in own {
+        for (entry, origin) in origins {
             match origin.position {
                 Some(position) => bases.push(Base { entry, position }),
                 None => plain = Some(entry),
@@ -83,14 +101,15 @@ impl History {
             was_encrypted |= origin.is_encrypted;
         }
         // A stream of format 1 may have no ticks.
-        runs.0.extend(bases.iter().map(|base| base.position.run));
-        runs.0.sort();
-        runs.0.dedup();
+        runs.own.extend(bases.iter().map(|base| base.position.run));
+        runs.own.sort();
+        runs.own.dedup();
         Ok(History {
             store: store.clone(),
             runs,
             bases,
-            strangers,
+            lineage,
+            foreign,
             unencrypted,
             plain,
             unread,
@@ -98,35 +117,66 @@ impl History {
         })
     }
 
-    /// Fails if the strangers may be a later owner's backups, because they all come after the owner's last state, at `end`. A copy
-    /// that never overwrites a file keeps the first owner's claim.
-    pub fn check_has_no_successor(&self, end: Time) -> Result<()> {
-        if self.strangers.is_empty() {
-            return Ok(());
+    /// Warns of foreign changes after the owner's last state, at `end`.
+    ///
+    /// # Errors
+    /// They may be a later owner's. A copy that never overwrites a file keeps the first owner's `dq-cluster`.
+    pub fn check_is_latest(&self, end: Time) -> Result<()> {
+        let (store, runs, lineage) = (&*self.store, &self.runs, &self.lineage);
+        let refuse = |what: String| -> Result<()> {
+            bail!(
+                "the owner of {store} has stored nothing after {end}, and another cluster has {what}. If that one has \
+                 replaced the owner, as after `recover` or --take-over, the file dq-cluster is outdated: delete it. \
+                 Otherwise, restore with --at {end}"
+            )
+        };
+        let highest =
+            BTreeMap::from_iter(runs.foreign.iter().map(|it| (runs.tenures.get(it), *it)));
+        let inherited = runs.own.iter().filter(|it| runs.last_of(**it) < LAST);
+        let continued = inherited.map(|it| (*it, runs.last_of(*it) + 1));
+        for (run, from) in highest.into_values().map(|it| (it, 0)).chain(continued) {
+            let last = run.ticks(store, from..=LAST)?.pop();
+            if let Some(time) = last.map(|it| it.position.time).filter(|it| *it > end) {
+                if lineage.is_continued_by(store, runs, run)? {
+                    return refuse(format!("stored changes up to {time}"));
+                }
+                log::warn!(
+                    "skipping newer changes up to {time} in {store}/{}, which another cluster has stored",
+                    run.path()
+                );
+            }
         }
-        let recorded = strangers::Recorded::read(&*self.store)?;
-        let first = self.strangers.iter().find(|it| !recorded.has_backup(it));
         // A backup's name is rounded down.
         let may_follow = |time: Time| {
             end.since(time) < Duration::from_secs(1) && time.since(Time::now()) <= RETRY
         };
-        if let Some(first) = first.filter(|it| may_follow(it.time.into())) {
-            bail!(
-                "the owner of {} has stored nothing after {end}, and another cluster has made the backups from {} on. If \
-                 that one has replaced the owner, as after `recover` or --take-over, the file dq-cluster is outdated: \
-                 delete it. Otherwise, restore with --at {end}",
-                self.store,
-                first.name()
-            );
+        let mut makers = BTreeSet::new();
+        for (first, origin) in self
+            .foreign
+            .iter()
+            .filter(|(_, it)| makers.insert(&it.owner))
+        {
+            if may_follow(first.time.into())
+                && lineage.may_be_replaced_by(store, runs, (*first, origin))?
+            {
+                return refuse(format!("made the backups from {} on", first.name()));
+            }
         }
         Ok(())
+    }
+
+    /// Returns whether another cluster has made a backup that was then copied here.
+    pub fn is_foreign(&self, entry: &Entry) -> bool {
+        self.foreign.iter().any(|(it, _)| it == entry)
     }
 
     /// Reads every tick, and leaves the damaged ones out of the periods. Returns how many there are.
     pub fn verify(&mut self) -> Result<usize> {
         let store = &*self.store;
-        for run in &self.runs.0 {
-            for (position, why) in damaged_ticks(store, &run.ticks(store, 0..=LAST)?)? {
+        for run in &self.runs.own {
+            for (position, why) in
+                damaged_ticks(store, &run.ticks(store, 0..=self.runs.last_of(*run))?)?
+            {
                 log::warn!("{why}");
                 self.damaged.insert(position);
             }
@@ -183,8 +233,15 @@ impl History {
         let (old, new): (Vec<Position>, Vec<_>) =
             survey.ends.iter().partition(|it| it.run.is_format_1());
         // A lower run has it if its writer has outlived the one that took over.
-        let stream = new.iter().max().map(|it| it.run.stream);
-        let new = new.into_iter().filter(|it| Some(it.run.stream) == stream);
+        let highest = new.iter().max().map_or_default(|it| it.run);
+        let tenure = |run| self.runs.tenures.get(&run);
+        let is_of_same_owner = |run| {
+            tenure(run)
+                .zip(tenure(highest))
+                .is_none_or(|(one, other)| one == other)
+        };
+        let new = (new.into_iter())
+            .filter(|it| it.run.stream == highest.stream && is_of_same_owner(it.run));
         let new = new.max_by_key(|it| (it.index, *it));
         // A stream of format 1 is over once another has a newer backup. Beyond that, only its times can tell.
         let old = old.into_iter().filter(|end| {

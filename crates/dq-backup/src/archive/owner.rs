@@ -23,7 +23,7 @@ use dq_raft::log::identity::{CLUSTER_FILE, ClusterId};
 use crate::Result;
 use crate::format::retention::Retention;
 use crate::store::{SMALL, Store};
-use crate::unavailable::Response;
+use crate::unavailable::{Response, Unavailable};
 
 /// Starts the line of the claim.
 const CLAIM: &str = "claim ";
@@ -31,6 +31,9 @@ const CLAIM: &str = "claim ";
 /// Start the lines of the retention.
 const EVERY: &str = "every_ms=";
 const KEEP: &str = "keep=";
+
+/// dq 0.4.0 could add this line. It matches no member, and the next update drops it.
+const REFUSED: &str = "refused";
 
 /// A cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -64,9 +67,14 @@ impl Owner {
     }
 
     pub(crate) fn read(store: &dyn Store) -> Response<Option<Owner>> {
-        Ok(store
-            .get(CLUSTER_FILE, SMALL)?
-            .and_then(|content| Owner::decode(&content)))
+        let content = store.get(CLUSTER_FILE, SMALL)?;
+        let decoded = content.map(|it| Owner::decode(&String::from_utf8_lossy(&it)));
+        decoded.transpose().map_err(|line| {
+            Unavailable(format!(
+                "line {line} of {store}/{CLUSTER_FILE} is invalid: correct it, or delete the file, so that the next \
+                 cluster that backs up there becomes the owner"
+            ))
+        })
     }
 
     pub(crate) fn write(&self, store: &dyn Store) -> Response<()> {
@@ -106,28 +114,36 @@ impl Owner {
         (self.members.iter()).filter_map(|line| Some(line.split_once(' ')?.1))
     }
 
-    /// Parses the file, or returns `None` if it is corrupt.
-    fn decode(content: &[u8]) -> Option<Owner> {
-        let mut lines = std::str::from_utf8(content).ok()?.lines();
-        let cluster = match lines.next()? {
+    /// Parses the file, or returns the number of its first invalid line.
+    fn decode(text: &str) -> Result<Owner, usize> {
+        let mut lines = text.trim_start_matches('\u{feff}').lines().map(str::trim);
+        let cluster = match lines.next().unwrap_or_default() {
             "-" => None,
-            line => Some(ClusterId::decode(line.as_bytes())?),
+            line => Some(ClusterId::decode(line.as_bytes()).ok_or(1_usize)?),
         };
         let mut owner = Owner::new(cluster, Vec::new());
-        for line in lines {
-            if let Some(claim) = line.strip_prefix(CLAIM) {
-                let mut words = claim.split_whitespace().map(str::to_owned);
-                (owner.claim.id, owner.claim.inherited) = (words.next()?, words.next());
-            } else if let Some(ms) = line.strip_prefix(EVERY) {
-                owner.retention.every = ms.parse().ok().map(Duration::from_millis);
-            } else if let Some(count) = line.strip_prefix(KEEP) {
-                owner.retention.keep = count.parse().ok();
-            } else {
-                // The line `refused`, in a file that dq 0.4.0 wrote, matches no member, and the next update drops it.
-                owner.members.push(line.to_owned());
-            }
+        for (line, number) in lines.zip(2_usize..) {
+            owner.decode_line(line).ok_or(number)?;
         }
-        Some(owner)
+        Ok(owner)
+    }
+
+    fn decode_line(&mut self, line: &str) -> Option<()> {
+        if let Some(claim) = line.strip_prefix(CLAIM) {
+            let mut words = claim.split_whitespace().map(str::to_owned);
+            self.claim.id = words.next().filter(|it| is_tenure(it))?;
+            self.claim.inherited = words.next();
+        } else if let Some(ms) = line.strip_prefix(EVERY) {
+            self.retention.every = Some(Duration::from_millis(ms.parse().ok()?));
+        } else if let Some(count) = line.strip_prefix(KEEP) {
+            self.retention.keep = Some(count.parse().ok()?);
+        } else if !line.is_empty() {
+            if line != REFUSED {
+                line.split_once(' ')?.0.parse::<u64>().ok()?;
+            }
+            self.members.push(line.to_owned());
+        }
+        Some(())
     }
 
     fn encode(&self) -> String {
@@ -144,7 +160,7 @@ impl Owner {
             (id, Some(name)) => writeln!(text, "{CLAIM}{id} {name}"),
         };
         if let Some(every) = self.retention.every {
-            let _ = writeln!(text, "{EVERY}{}", every.as_millis());
+            let _ = writeln!(text, "{EVERY}{}", every.as_millis().min(u64::MAX.into()));
         }
         if let Some(keep) = self.retention.keep {
             let _ = writeln!(text, "{KEEP}{keep}");
@@ -167,6 +183,11 @@ impl Owner {
     }
 }
 
+/// Returns whether a text can be a [tenure](Owner::tenure).
+pub(super) fn is_tenure(text: &str) -> bool {
+    !text.is_empty() && text.bytes().all(|it| it.is_ascii_hexdigit())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -187,10 +208,11 @@ mod tests {
                     Retention::of(Duration::from_secs(2), 9)
                 }),
             };
-            assert_eq!(
-                Owner::decode(owner.encode().as_bytes()),
-                Some(owner.clone())
-            );
+            let as_saved_on_windows =
+                format!("\u{feff}{}\r\n", owner.encode().replace('\n', " \r\n"));
+            for text in [owner.encode(), as_saved_on_windows] {
+                assert_eq!(Owner::decode(&text), Ok(owner.clone()));
+            }
             assert_eq!(owner.is(Some(ids[1])), cluster.map(|_| false));
             assert_eq!(owner.is(Some(ids[0])), cluster.map(|_| true));
             assert_eq!(owner.is(None), None);
@@ -199,8 +221,15 @@ mod tests {
             assert!(owner.had(&[member(3), member(2)]));
             assert!(!owner.had(&[member(3), "1 10.0.0.2:9000".to_owned()]));
         }
-        for corrupt in ["", "x", "1 2\n"] {
-            assert_eq!(Owner::decode(corrupt.as_bytes()), None, "{corrupt:?}");
+        for (corrupt, line) in [
+            ("", 1),
+            ("x", 1),
+            ("1 2\n", 1),
+            ("-\n1 a\nkeep=30d\n", 3),
+            ("-\nkeep 30\n", 2),
+            ("-\nclaim ../x\n", 2),
+        ] {
+            assert_eq!(Owner::decode(corrupt), Err(line), "{corrupt:?}");
         }
     }
 }

@@ -92,9 +92,8 @@ impl Span {
                 .take_while(|(tick, number)| tick.position.number == *number && is_intact(tick))
                 .count()
         };
-        let mut ticks = self
-            .run
-            .ticks(store, start..=self.to.map_or(LAST, |it| it.number))?;
+        let last = (self.to).map_or(history.runs.last_of(self.run), |it| it.number);
+        let mut ticks = self.run.ticks(store, start..=last)?;
         // A listing may miss a file that was added meanwhile, yet have a later one.
         if let ([.., newest], None) = (&ticks[consecutive(&ticks)..], self.to) {
             ticks = self.run.ticks(store, start..=newest.position.number)?;
@@ -163,7 +162,7 @@ impl History {
     }
 
     fn spans(&self) -> Vec<Span> {
-        let mut runs = self.runs.0.clone();
+        let mut runs = self.runs.own.clone();
         // The names of their first backups give the order of the streams.
         let rank = |run: &Run| {
             self.bases

@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 
-use super::strangers::Recorded;
+use super::owner::is_tenure;
 use crate::files::UNFINISHED;
 use crate::format::position::{Position, Run};
 use crate::format::tick;
@@ -62,6 +62,11 @@ impl Run {
         format!("{CHANGES}/{}", String::from(self))
     }
 
+    /// Returns the path of the record that says whose run this is. It is in the same listing as the run.
+    pub(crate) fn path_of_record(self, tenure: &str) -> String {
+        format!("{}.{tenure}", self.path())
+    }
+
     /// Returns the ticks with these numbers, in order.
     pub(crate) fn ticks(
         self,
@@ -80,14 +85,6 @@ impl Run {
             .iter()
             .map(|it| Position::parse(self, &it.name).zip(it.size));
         Ok(sorted(ticks.flatten()))
-    }
-
-    /// Returns the last tick, if its number is at least `from`.
-    pub(crate) fn end(self, store: &dyn Store, from: u64) -> Response<Option<Position>> {
-        Ok(self
-            .ticks(store, from..=LAST)?
-            .pop()
-            .map(|tick| tick.position))
     }
 
     /// Deletes the ticks before this number.
@@ -109,66 +106,78 @@ impl Run {
     }
 }
 
-/// The runs of a store, in ascending order, without those that are recorded as a stranger's.
-pub(crate) struct Runs(pub(crate) Vec<Run>);
+/// The runs of a store.
+#[derive(Default)]
+pub(crate) struct Runs {
+    /// Those of one lineage, in ascending order.
+    pub(crate) own: Vec<Run>,
+    /// The others, in the same order.
+    pub(crate) foreign: Vec<Run>,
+    /// What the records say. A run's record is stored before its ticks, and deleted after them.
+    pub(crate) tenures: BTreeMap<Run, String>,
+    /// The number at which an inherited run leaves the lineage.
+    pub(super) limits: BTreeMap<Run, u64>,
+}
 
 impl Runs {
-    pub(crate) fn list(store: &dyn Store) -> Response<Runs> {
-        let items = store.list(CHANGES, None)?;
-        let mut runs: Vec<_> = items.iter().filter_map(|it| Run::parse(&it.name)).collect();
-        runs.sort();
-        let mut runs = Runs(runs);
-        if runs.has_branches() {
-            let (recorded, mut foreign) = (Recorded::read(store)?, Vec::<Run>::new());
-            runs.0.retain(|run| {
-                let is_foreign =
-                    recorded.has_run(*run) || foreign.iter().any(|it| it.is_parent_of(run));
-                foreign.extend(is_foreign.then_some(*run));
-                !is_foreign
-            });
+    /// Takes none for foreign.
+    pub(super) fn list_all(store: &dyn Store) -> Response<Runs> {
+        let mut runs = Runs::default();
+        for item in store.list(CHANGES, None)? {
+            match item.name.split_once('.') {
+                Some((run, tenure)) if is_tenure(tenure) => {
+                    runs.tenures
+                        .extend(Run::parse(run).zip(Some(tenure.to_owned())));
+                }
+                _ => runs.own.extend(Run::parse(&item.name)),
+            }
         }
+        runs.own.sort();
         Ok(runs)
     }
 
     /// Returns whether some run does not continue the one before it.
-    pub(crate) fn has_branches(&self) -> bool {
-        !self.0.is_sorted_by(Run::is_parent_of)
+    pub(super) fn has_branches(&self) -> bool {
+        !self.own.is_sorted_by(Run::is_parent_of)
     }
 
-    /// Returns the runs that a stranger has added to a stream that it shares with the owner, given the positions of its backup
-    /// and of the owner's. An earlier owner that returns at another site shares the stream.
-    pub(crate) fn beside(&self, foreign: &Position, own: &[Position]) -> Vec<Run> {
-        let ancestors = |of: &Position| self.chain(of.run, of.number).map(|(run, _)| run);
-        let shared = Vec::from_iter(own.iter().flat_map(ancestors));
-        let before = Vec::from_iter(ancestors(foreign));
-        let may_be_own = |run| own.last().is_none_or(|it| self.leads_to(it, run, LAST));
-        let (mut found, mut kept) = (Vec::new(), Vec::new());
-        for &run in (self.0.iter().rev()).filter(|it| it.stream == foreign.run.stream) {
-            // The owner may have continued a run before the stranger's backup was copied.
-            let is_needed = shared.contains(&run) || kept.iter().any(|it| run.is_parent_of(it));
-            let leads_there = before.contains(&run) && !may_be_own(run);
-            if !is_needed && (leads_there || self.leads_to(foreign, run, LAST)) {
-                found.push(run);
-            } else {
-                kept.push(run);
-            }
-        }
-        found
+    /// Returns the highest number that a tick of this run can have within the lineage.
+    pub(crate) fn last_of(&self, run: Run) -> u64 {
+        self.limits.get(&run).copied().unwrap_or(LAST)
+    }
+
+    /// Returns the last tick of a run within the lineage, if its number is at least `from`.
+    pub(crate) fn end_of(
+        &self,
+        store: &dyn Store,
+        run: Run,
+        from: u64,
+    ) -> Response<Option<Position>> {
+        let last = run.ticks(store, from..=self.last_of(run))?.pop();
+        Ok(last.map(|tick| tick.position))
+    }
+
+    /// Returns the generation of a new run. Earlier releases restore the highest run, so it is above the foreign ones too.
+    pub(crate) fn next_generation(&self) -> u32 {
+        let highest = self.own.last().max(self.foreign.last());
+        highest.map_or(0, |it| it.generation).saturating_add(1)
     }
 
     pub(crate) fn highest(&self) -> Option<Run> {
-        self.0.last().copied()
+        self.own.last().copied()
     }
 
     /// Returns the last tick of the highest run that can be continued, and the newest hash list that leads to it.
     pub(crate) fn end(&self, store: &dyn Store) -> Response<Option<(Position, Option<Listed>)>> {
         let lists = hash_lists(store)?;
-        for &run in self.0.iter().rev().filter(|run| !run.is_format_1()) {
+        for &run in self.own.iter().rev().filter(|run| !run.is_format_1()) {
             let list = lists
                 .iter()
-                .rfind(|list| self.leads_to(&list.position, run, LAST));
+                .rfind(|list| self.leads_to(&list.position, run, self.last_of(run)));
             // A writer may have died between creating its directory and its first tick.
-            if let Some(end) = run.end(store, list.map_or(0, |list| list.position.number))? {
+            if let Some(end) =
+                self.end_of(store, run, list.map_or(0, |list| list.position.number))?
+            {
                 return Ok(Some((end, list.copied())));
             }
         }
@@ -178,7 +187,7 @@ impl Runs {
     /// Returns a run and its ancestors, each with the last number that leads to tick `last` of that run.
     pub(crate) fn chain(&self, run: Run, last: u64) -> impl Iterator<Item = (Run, u64)> {
         std::iter::successors(Some((run, last)), |(child, _)| {
-            let parent = self.0.iter().rfind(|run| run.is_parent_of(child))?;
+            let parent = self.own.iter().rfind(|run| run.is_parent_of(child))?;
             Some((*parent, child.first - 1))
         })
     }

@@ -48,6 +48,18 @@ pub(crate) struct Origin {
     pub(crate) is_encrypted: bool,
 }
 
+impl Origin {
+    pub(super) fn read(store: &dyn Store, name: &str) -> Response<Origin> {
+        let content = store.manifest(name)?;
+        let manifest = content.and_then(|content| Manifest::decode(&content).ok());
+        Ok(manifest.map_or_else(Origin::default, |it| Origin {
+            position: it.changes,
+            owner: it.owner,
+            is_encrypted: !it.packing.recipients.is_empty(),
+        }))
+    }
+}
+
 /// The databases of a backup as local files.
 pub struct Fetched {
     /// Where each database is.
@@ -162,17 +174,7 @@ impl Stored {
 
     /// Returns the backup's position in a continuous backup, if it has a valid manifest that states one.
     pub(crate) fn position(&self) -> Response<Option<Position>> {
-        Ok(self.origin()?.position)
-    }
-
-    pub(crate) fn origin(&self) -> Response<Origin> {
-        let content = self.store.manifest(&self.name)?;
-        let manifest = content.and_then(|content| Manifest::decode(&content).ok());
-        Ok(manifest.map_or_else(Origin::default, |it| Origin {
-            position: it.changes,
-            owner: it.owner,
-            is_encrypted: !it.packing.recipients.is_empty(),
-        }))
+        Ok(Origin::read(&*self.store, &self.name)?.position)
     }
 
     /// Describes each of these files that is missing or has the wrong size.

@@ -15,6 +15,7 @@ use std::sync::Arc;
 
 use dq_vfs::sqlite_file::SqliteFile;
 use dq_vfs::{DamagedPage, PAGE_SIZE, Page, PageNo, Version, Vfs};
+use dq_wire::codes::CANTOPEN;
 
 use super::download::Download;
 use crate::Result;
@@ -240,6 +241,17 @@ fn write_through(
         .and_then(|bytes| {
             task.set_phase("checking");
             let checked = SqliteFile::open(vfs, unfinished).and_then(|mut file| file.check());
+            if let Err(error) = &checked
+                && (error.downcast_ref())
+                    .is_some_and(|it: &dq_vfs::Error| it.code & 0xff == CANTOPEN)
+            {
+                // SQLite opens a file by its absolute path, and does not say what is wrong with that.
+                let cause = unfinished.canonicalize().err();
+                let why = cause.map_or(error.to_string(), |it| {
+                    format!("a directory above it: {it}")
+                });
+                bail!("cannot open {} to check it: {why}", path.display());
+            }
             // A repair or a salvage needs the file as it is.
             if let Some(scrub) = scrub.filter(|_| checked.is_ok() && damaged.is_empty()) {
                 scrub(unfinished, &file).map_err(|error| format!("{}: {error}", path.display()))?;

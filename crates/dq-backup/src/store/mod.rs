@@ -6,7 +6,7 @@
 //!   changes/         the ticks of a continuous backup
 //!   hashes/          its lists of page hashes
 //!   dq-cluster       the cluster that owns the store
-//!   dq-foreign       the clusters whose backups were copied here
+//!   dq-lineage       what it has inherited from earlier owners
 //!   .dq-store        a random id
 //! ```
 //!

@@ -4,9 +4,9 @@ use std::time::SystemTime;
 
 use super::scheduler::Scheduler;
 use crate::Result;
+use crate::archive::lineage::Lineage;
 use crate::archive::runs::{LAST, Runs};
 use crate::archive::stored::Stored;
-use crate::archive::strangers;
 use crate::format::entry::{Entry, State};
 use crate::format::position::Position;
 use crate::format::retention::{obsolete, oldest_needed, oldest_unexpired};
@@ -20,9 +20,8 @@ impl Scheduler {
         let every = settings.every;
         let keep = self.context.source.others()?.keep(settings)?;
         let keep = keep.max(self.context.ownership.retention()?.count(every)) as usize;
-        let (runs, mut listed) = (Runs::list(&**store)?, store.backups()?);
-        let strangers = strangers::find(store, &listed)?;
-        listed.retain(|entry| !strangers.contains(entry));
+        let lineage = Lineage::read(&**store)?;
+        let (runs, listed) = (lineage.runs(&**store)?, lineage.backups(&**store)?);
         // Later names are a successor's, unless a clock was wrong.
         let is_overtaken = listed
             .iter()
@@ -88,7 +87,18 @@ impl Scheduler {
             .into_iter()
             .filter_map(|(_, position)| position)
             .collect();
-        result.and(self.delete_old_ticks(&runs, &kept))
+        (result.and(self.delete_old_ticks(&runs, &kept)))
+            .and(self.delete_old_records(&lineage, &runs))
+    }
+
+    /// Deletes the records of runs that have no ticks left. A higher run may have yet to store its first.
+    fn delete_old_records(&self, lineage: &Lineage, runs: &Runs) -> Result<()> {
+        for (run, tenure) in runs.tenures.range(..runs.highest().unwrap_or_default()) {
+            if lineage.has_run(*run, tenure) && runs.own.binary_search(run).is_err() {
+                self.context.store.delete(&run.path_of_record(tenure))?;
+            }
+        }
+        Ok(())
     }
 
     /// Deletes the ticks that precede all full backups of their stream.
@@ -103,7 +113,7 @@ impl Scheduler {
             .map(|it| it.run);
         let stored = self.context.reporter.last_stored();
         let stored = stored.filter(|it| Some(it.run) == own && own == live);
-        for run in &runs.0 {
+        for run in &runs.own {
             let bases = kept.iter().filter(|it| it.run.stream == run.stream);
             let first = match bases.map(|it| it.number).min() {
                 Some(number) => number,

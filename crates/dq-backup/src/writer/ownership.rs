@@ -11,10 +11,8 @@ use dq_raft::log::identity::CLUSTER_FILE;
 
 use super::Source;
 use super::witness::Witness;
+use crate::archive::lineage::Lineage;
 use crate::archive::owner::{Claim, Owner};
-use crate::archive::runs::Runs;
-use crate::archive::stored::Stored;
-use crate::archive::strangers::{self, Recorded};
 use crate::format::entry::State;
 use crate::format::manifest::Manifest;
 use crate::format::position::Position;
@@ -104,7 +102,7 @@ impl Ownership {
                     Claim { id, inherited },
                     self.given.after(Retention::default()),
                 );
-                Ok(own.write(store)?)
+                Ok(hand_over(store, &own)?)
             });
             claimed.inspect_err(|_| self.record_witness(known))?;
             self.accept(&own.claim, &witnesses, known);
@@ -123,6 +121,12 @@ impl Ownership {
             && let Err(error) = own.write(store)
         {
             log::warn!("cannot update {CLUSTER_FILE}: {error}");
+        }
+        let lineage = Lineage::of(store, own.tenure())?;
+        if let Some(tenure) = own.tenure().filter(|_| !lineage.is_recorded())
+            && let Err(error) = lineage.pass_on(store, &tenure)
+        {
+            log::warn!("cannot record what the cluster has inherited in {store}: {error}");
         }
         *lock(&self.claimant) = Some(own);
         Ok(())
@@ -198,7 +202,6 @@ impl Ownership {
             return Ok(());
         }
         if known.refused.as_ref() != Some(&claim.id) && !self.was_refused(claim)? {
-            self.record_strangers(owner)?;
             let witnesses = self.witnesses(&claim.id, known)?;
             let ahead = self.state_ahead(&witnesses)?;
             if ahead.is_none() || ahead == claim.inherited {
@@ -213,23 +216,6 @@ impl Ownership {
             }
         }
         gone_back()
-    }
-
-    /// Keeps a stranger's states from counting as later ones of this cluster.
-    fn record_strangers(&self, owner: &Owner) -> Response<()> {
-        let (store, mut backups) = (&self.store, self.store.backups()?);
-        backups.retain(|it| it.state != State::Unfinished);
-        let origin = backups
-            .last()
-            .and_then(|it| Stored::of(store, &it.name()).origin().ok());
-        let is_other = origin.is_some_and(|it| it.owner.is_some() && it.owner != owner.tenure());
-        // This reads all manifests, so only if there is a reason.
-        if (is_other || Runs::list(&**store)?.has_branches())
-            && let Err(error) = strangers::record(store)
-        {
-            log::warn!("cannot record which backups are another cluster's: {error}");
-        }
-        Ok(())
     }
 
     /// Lets applications in for good if a restore was given up, now that the cluster has a location of its own.
@@ -323,10 +309,20 @@ fn gone_back() -> Result<()> {
     )
 }
 
-/// Returns the latest state, if its log index is known.
+/// Makes a cluster with a new claim the owner, and the heir of the last one.
+pub(super) fn hand_over(store: &dyn Store, owner: &Owner) -> Response<()> {
+    // A locked bucket refuses to replace the record, and the order of the names then has to do.
+    if let Err(error) = Lineage::read(store)?.pass_on(store, &owner.claim.id) {
+        log::warn!("cannot record what the cluster inherits in {store}: {error}");
+    }
+    owner.write(store)
+}
+
+/// Returns the latest state of the owner's lineage, if its log index is known.
 pub(super) fn latest(store: &dyn Store) -> Response<Option<Latest>> {
-    let tick = Runs::list(store)?.end(store)?.map(|(tick, _)| tick);
-    let mut backups = store.backups()?.into_iter();
+    let lineage = Lineage::read(store)?;
+    let tick = lineage.runs(store)?.end(store)?.map(|(tick, _)| tick);
+    let mut backups = lineage.backups_up_to_newest(store)?.into_iter();
     while let Some(entry) = backups.rfind(|it| it.state != State::Unfinished)
         && tick.is_none_or(|tick| tick.time < entry.time.into())
     {
@@ -337,9 +333,6 @@ pub(super) fn latest(store: &dyn Store) -> Response<Option<Latest>> {
         };
         if manifest.changes.is_some() {
             break;
-        }
-        if Recorded::read(store)?.has_backup(&entry) {
-            continue;
         }
         return Ok(manifest.index.map(|index| Latest {
             name: entry.name(),

@@ -10,10 +10,10 @@ use super::scrub::Scrub;
 use super::ticker::Ticker;
 use super::{Context, POLL_INTERVAL, caught, check_encryption};
 use crate::Result;
+use crate::archive::lineage::{self, Lineage};
 use crate::archive::owner::Owner;
 use crate::archive::runs::Runs;
 use crate::archive::stored::Stored;
-use crate::archive::strangers;
 use crate::format::entry::{Entry, State};
 use crate::format::position::Position;
 use crate::format::timing::RETRY;
@@ -213,10 +213,14 @@ impl Scheduler {
             return Ok(SECOND);
         }
         context.ownership.claim()?;
+        let tenure = context.ownership.tenure();
+        if (self.ticker.as_ref()).is_some_and(|it| it.end_run_unless_under(tenure.as_ref())) {
+            return Ok(SECOND);
+        }
         let newest = self.newest()?;
         let mut made = newest.map(|entry| entry.time);
         if let Some(end) = stored {
-            let runs = Runs::list(&*context.store)?;
+            let runs = lineage::runs(&*context.store)?;
             // The tick is from an earlier term, or another writer has taken over.
             if runs.highest() > Some(end.run) {
                 return self.is_in_charge().map(|_| SECOND);
@@ -296,7 +300,7 @@ impl Scheduler {
     }
 
     /// Returns whether a backup is encrypted as the settings ask, since the old key may have been lost. It also has to be
-    /// this owner's, because only its first backup sets those of earlier owners apart from a stranger's.
+    /// this owner's, so that earlier releases can tell a predecessor's backups from foreign ones.
     fn is_up_to_date(&self, entry: &Entry) -> Result<bool> {
         let (context, manifest) = (&self.context, self.backup(entry).manifest()?);
         let (packing, owner) = manifest
@@ -318,16 +322,10 @@ impl Scheduler {
         }
         // A continuous backup is named after its predecessor, even if that puts it ahead of the clock.
         let limit = SystemTime::now() + context.settings.every.min(RETRY);
-        let mut entries = context.store.backups()?;
+        let mut entries = Lineage::read(&*context.store)?.backups_up_to_newest(&*context.store)?;
         entries.retain(|it| {
             it.state != State::Unfinished && (it.time <= limit || self.ticker.is_some())
         });
-        // This reads all manifests, so only if there is a reason.
-        let last = entries.last().and_then(|it| self.backup(it).origin().ok());
-        if last.is_some_and(|it| it.owner.is_some() && it.owner != context.ownership.tenure()) {
-            let strangers = strangers::find(&context.store, &entries)?;
-            entries.retain(|entry| !strangers.contains(entry));
-        }
         let has_its_files = |entry: &Entry| {
             // A backup that cannot be read must not stop the next ones, or hide their age.
             self.backup(entry).has_its_files().unwrap_or_else(|error| {

@@ -6,7 +6,8 @@ use std::time::{Duration, SystemTime};
 
 use super::Context;
 use crate::Result;
-use crate::archive::runs::{Runs, damaged_ticks};
+use crate::archive::lineage;
+use crate::archive::runs::damaged_ticks;
 use crate::archive::stored::Stored;
 use crate::format::entry::Entry;
 use crate::format::position::Position;
@@ -90,7 +91,7 @@ impl Scrub {
         if !is_due && end.number.saturating_sub(base.number) > CHEAP_OBJECTS as u64 {
             return Ok(None);
         }
-        match Runs::list(store)?.between(store, &base, &end)? {
+        match lineage::runs(store)?.between(store, &base, &end)? {
             None => Ok(Some(format!("a change after {backup} is missing"))),
             Some(ticks) if should_read(ticks.iter().map(|it| it.size).collect()) => {
                 Ok(damaged_ticks(store, &ticks)?.into_values().next())

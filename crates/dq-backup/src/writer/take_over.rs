@@ -10,11 +10,10 @@ use std::time::{Duration, Instant, SystemTime};
 use dq_client::{Cluster, Member};
 use dq_raft::log::identity::ClusterId;
 
-use super::ownership::latest;
+use super::ownership::{hand_over, latest};
 use crate::Result;
+use crate::archive::lineage::Lineage;
 use crate::archive::owner::{Claim, Owner};
-use crate::archive::runs::Runs;
-use crate::archive::strangers;
 use crate::format::position::Position;
 use crate::format::timing::HEARTBEAT;
 use crate::store::Store;
@@ -68,16 +67,7 @@ impl TakeOver {
     /// The store has changed since the check, or cannot be written.
     pub fn complete(self, cluster: &Cluster<'_>) -> Result<()> {
         self.check_unchanged()?;
-        // Under the new claim, they would pass for earlier owners.
-        strangers::record(&self.store)?;
-        let mut own = describe(cluster)?;
-        // The new cluster's log is shorter than the one that the stored states came from.
-        own.claim = Claim {
-            id: format!("{:016x}", dq_os::random()),
-            inherited: latest(&*self.store)?.map(|it| it.name),
-        };
-        own.retention = Owner::read(&*self.store)?.map_or_else(Default::default, |it| it.retention);
-        Ok(own.write(&*self.store)?)
+        claim_for(&*self.store, describe(cluster)?)
     }
 
     /// Waits for as long as a living writer could take to add to the store. The owner may be alive even if the new cluster has all
@@ -121,9 +111,22 @@ impl TakeOver {
 
 impl End {
     fn of(store: &dyn Store) -> Result<End> {
-        let tick = Runs::list(store)?.end(store)?.map(|(tick, _)| tick);
-        Ok(End(tick, store.backups()?.last().map(|entry| entry.time)))
+        let lineage = Lineage::read(store)?;
+        let tick = lineage.runs(store)?.end(store)?.map(|(tick, _)| tick);
+        let backups = lineage.backups_up_to_newest(store)?;
+        Ok(End(tick, backups.last().map(|entry| entry.time)))
     }
+}
+
+/// Makes a cluster the owner, whoever that has been.
+pub(super) fn claim_for(store: &dyn Store, mut cluster: Owner) -> Result<()> {
+    // The new cluster's log is shorter than the one that the stored states came from.
+    cluster.claim = Claim {
+        id: format!("{:016x}", dq_os::random()),
+        inherited: latest(store)?.map(|it| it.name),
+    };
+    cluster.retention = Owner::read(store)?.map_or_default(|it| it.retention);
+    Ok(hand_over(store, &cluster)?)
 }
 
 fn describe(cluster: &Cluster<'_>) -> Result<Owner> {

@@ -1,5 +1,7 @@
 //! Writers without threads, a made-up cluster, and an object store in memory that can interrupt any request.
 
+mod owners;
+
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Mutex;
@@ -16,9 +18,10 @@ use dq_vfs::{Page, PageNo, Version};
 use super::members::Others;
 use super::*;
 use crate::archive::history::History;
+use crate::archive::lineage;
 use crate::archive::owner::Owner;
 use crate::archive::replay::replay;
-use crate::archive::runs::{LAST, Runs};
+use crate::archive::runs::LAST;
 use crate::format::position::Position;
 use crate::format::tick::Versions;
 use crate::staging::write::file_pages;
@@ -30,6 +33,7 @@ const ALWAYS: Duration = Duration::from_millis(1);
 const DAILY: Duration = Duration::from_secs(86_400);
 
 pub(crate) struct World {
+    cluster: ClusterId,
     rng: Mutex<Rng>,
     /// By log index.
     states: Mutex<Vec<Versions>>,
@@ -61,6 +65,7 @@ impl World {
     pub(crate) fn new(seed: u64) -> Arc<World> {
         let first = Versions::from([("idle".into(), Version::empty(1))]);
         Arc::new(World {
+            cluster: ClusterId::new([1 << 16, seed]),
             rng: Mutex::new(Rng::new(seed)),
             states: Mutex::new(vec![first]),
             objects: Mutex::default(),
@@ -110,6 +115,15 @@ impl World {
 
     pub(crate) fn writer(self: &Arc<World>) -> Process {
         self.writer_with(DAILY, healthy())
+    }
+
+    /// Returns a writer whose uploads each take this long.
+    pub(crate) fn slow_writer(self: &Arc<World>, upload: Duration) -> Process {
+        let delay = move |_: &Link, _, request: &str| {
+            std::thread::sleep(upload * request.starts_with("PUT").into());
+            true
+        };
+        self.writer_with(DAILY, Box::new(delay))
     }
 
     fn writer_with(self: &Arc<World>, every: Duration, hook: Hook) -> Process {
@@ -180,7 +194,7 @@ impl World {
         let store: Arc<dyn Store> = self.link(healthy());
         let read = || History::read(&store, &store.backups().expect("listed")).expect("read");
         let periods = read().periods().expect("listed");
-        for run in Runs::list(&*store).expect("listed").0 {
+        for run in lineage::runs(&*store).expect("listed").own {
             for tick in run.ticks(&*store, 0..=LAST).expect("listed") {
                 let time = tick.position.time;
                 if periods
@@ -314,7 +328,7 @@ impl Source for Link {
     }
 
     fn owner(&self) -> Result<Owner> {
-        Ok(Owner::new(Some(ClusterId::new([1 << 16, 2])), Vec::new()))
+        Ok(Owner::new(Some(self.world.cluster), Vec::new()))
     }
 
     fn others(&self) -> Result<Others> {
@@ -450,7 +464,18 @@ fn next_writer_makes_up_for_any_lost_or_damaged_object() {
                 if damage == "zeroed" {
                     left.resize(content.len(), 0);
                 }
-                lock(&world.objects).insert(path, left.into());
+                lock(&world.objects).insert(path.clone(), left.into());
+            }
+            // Only the operator knows whose store it is.
+            if path == "dq-cluster" && damage != "lost" {
+                let before = lock(&world.objects).clone();
+                let error = world
+                    .writer_with(ALWAYS, healthy())
+                    .work(&world)
+                    .expect_err("refused");
+                dq_blackbox::assert_contains!(error.to_string(), "line 1 of memory/dq-cluster");
+                assert!(*lock(&world.objects) == before);
+                lock(&world.objects).remove(&path);
             }
             world.writer().work(&world).expect("backed up");
             world.restore_latest(healthy()).expect("restored");

@@ -15,6 +15,7 @@ use super::resume::{self, Tip};
 use super::uploader::{Kind, Queue};
 use super::{Context, POLL_INTERVAL, Sample, caught, check_encryption};
 use crate::Result;
+use crate::archive::lineage::{self, Lineage};
 use crate::archive::runs::Runs;
 use crate::format::encryption::Identities;
 use crate::format::object::Object;
@@ -30,7 +31,7 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// After this long without a sample, the next tick would wrongly claim that nothing had changed meanwhile.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
 
-/// With this many ticks waiting, they are taken at most once a second, so that a slow store can keep up.
+/// With this many ticks waiting, they are taken at most once a second.
 const BACKLOG: usize = 10;
 
 /// A larger step of the clock ends the run.
@@ -67,6 +68,7 @@ pub(crate) struct Ticker {
 
 /// The run being written.
 struct Active {
+    lineage: Lineage,
     keys: Keys,
     last: Position,
     /// The sample of the last tick.
@@ -125,7 +127,7 @@ impl Ticker {
 
     /// Takes ticks until the writer stops.
     pub(crate) fn take_ticks(&self) {
-        let (mut due, mut wait) = (Instant::now(), Duration::ZERO);
+        let (mut due, mut taken, mut wait) = (Instant::now(), Instant::now(), Duration::ZERO);
         while self.context.sleep(wait) {
             if lock(&self.standby)
                 .as_ref()
@@ -144,8 +146,12 @@ impl Ticker {
             }
             if Instant::now() < due {
                 self.advance(&mut lock(&self.active), Take::NotYet);
+            } else if taken.elapsed() < self.queue.pace() {
+                self.advance(&mut lock(&self.active), Take::NotYet);
+                due = Instant::now() + self.every.min(SAMPLE_INTERVAL);
             } else {
                 self.advance(&mut lock(&self.active), Take::IfChanged);
+                taken = Instant::now();
                 let is_behind = self.queue.len() >= BACKLOG;
                 let every = self.every.max(SAMPLE_INTERVAL * is_behind.into());
                 // The pause lets the other threads have the lock.
@@ -200,6 +206,13 @@ impl Ticker {
         *lock(&self.active) = None;
     }
 
+    /// Ends the run if the store has been claimed anew, since the new tenure inherits none of its later ticks.
+    pub(crate) fn end_run_unless_under(&self, tenure: Option<&String>) -> bool {
+        let is_outdated =
+            |it: &mut Active| tenure.is_some() && tenure != it.lineage.tenure.as_ref();
+        lock(&self.active).take_if(is_outdated).is_some()
+    }
+
     /// Begins a run if it is this writer's turn. Returns how long to wait afterwards.
     pub(crate) fn resume(&self) -> Result<Duration> {
         let (context, store) = (&self.context, &*self.context.store);
@@ -217,14 +230,18 @@ impl Ticker {
         check_encryption(store, &pages)?;
         self.store()?;
         let key = self.key()?;
-        let runs = Runs::list(store)?;
+        let lineage = Lineage::of(store, context.ownership.tenure())?;
+        let runs = lineage.runs(store)?;
         let end = runs.end(store)?;
         let tip = resume::tip(store, &runs, end, &key)?;
         // A leader that is confirmed after its listing has not seen a successor's run, and so cannot outrank it.
         let sample = context.sample()?;
         if sample.term == Some(term) {
             let hashes = key.recipients();
-            let first = self.begin(&runs, tip, sample, Keys { pages, hashes })?;
+            let first = self.begin(
+                Active::new(lineage, &runs, sample, Keys { pages, hashes }),
+                tip,
+            )?;
             if let Some((end, _)) = end
                 && (first.number == 0 || first.time.since(end.time) > IDLE_MAX)
             {
@@ -243,8 +260,7 @@ impl Ticker {
     }
 
     /// Queues the first tick of a run: a bridge if possible, or else the empty tick 0 of a new stream. Returns its position.
-    fn begin(&self, runs: &Runs, tip: Result<Tip>, sample: Sample, keys: Keys) -> Result<Position> {
-        let mut active = Active::new(runs, sample, keys);
+    fn begin(&self, mut active: Active, tip: Result<Tip>) -> Result<Position> {
         let store = &self.context.store;
         // The run must be known as this writer's own by the time that a listing can show it.
         let mut begun = lock(&self.begun);
@@ -262,7 +278,7 @@ impl Ticker {
                     &active.keys,
                     self.queue.builder(),
                 )?;
-                self.queue.push(Kind::Tick, active.last, object);
+                active.push(active.last, object, &self.queue)?;
                 active.list_hashes(&self.queue)?;
             }
         }
@@ -275,7 +291,11 @@ impl Ticker {
     /// Returns whether this writer has the highest run. Otherwise it ends its run, and stands by.
     pub(crate) fn is_in_charge(&self) -> Result<bool> {
         let store = &*self.context.store;
-        let highest = Runs::list(store)?.highest();
+        let lineage = Lineage::read(store)?;
+        if self.end_run_unless_under(lineage.tenure.as_ref()) {
+            return Ok(false);
+        }
+        let highest = lineage.runs(store)?.highest();
         let begun = lock(&self.begun);
         if highest <= *begun {
             return Ok(true);
@@ -301,10 +321,11 @@ impl Ticker {
         let Some(seen) = lock(&self.standby).as_ref().map(|standby| standby.end) else {
             return Ok(false);
         };
-        let runs = Runs::list(store)?;
+        let runs = lineage::runs(store)?;
         let run = runs.highest().unwrap_or_default();
-        let end = run.end(
+        let end = runs.end_of(
             store,
+            run,
             seen.filter(|it| it.run == run).map_or(0, |it| it.number),
         )?;
         let mut tip = None;
@@ -438,16 +459,16 @@ impl Ticker {
 
 impl Active {
     /// Returns a run above all others, which begins a stream unless it gets a bridge.
-    fn new(runs: &Runs, sample: Sample, keys: Keys) -> Active {
-        let highest = runs.highest().unwrap_or_default();
+    fn new(lineage: Lineage, runs: &Runs, sample: Sample, keys: Keys) -> Active {
         let run = Run {
-            generation: highest.generation.saturating_add(1),
+            generation: runs.next_generation(),
             index: sample.index,
             id: dq_os::random() as u32,
             stream: dq_os::random(),
             ..Run::default()
         };
         Active {
+            lineage,
             keys,
             last: Position {
                 run,
@@ -535,6 +556,11 @@ impl Active {
     fn push(&mut self, position: Position, object: Object, queue: &Queue) -> Result<()> {
         let (ticks, bytes) = (self.unlisted.0 + 1, self.unlisted.1 + object.size as u64);
         (self.last, self.unlisted) = (position, (ticks, bytes));
+        if position.number == position.run.first
+            && let Some((path, record)) = self.lineage.record_of(position.run)
+        {
+            queue.push(Kind::Record(path), position, record.into());
+        }
         queue.push(Kind::Tick, position, object);
         // During an outage, lists would pile up in memory.
         if (ticks >= UNLISTED_TICKS_MAX || bytes >= UNLISTED_BYTES_MAX) && !queue.has_list() {
@@ -666,6 +692,18 @@ mod tests {
         wanted.add_gap(end.into(), first.into());
         assert_eq!(writer.metrics(), wanted);
         assert!(has_gaps(1));
+    }
+
+    #[test]
+    fn ticks_slow_down_for_a_slow_store_only_while_others_wait() {
+        const UPLOAD: Duration = Duration::from_millis(30);
+        let world = World::new(1);
+        let writer = world.slow_writer(UPLOAD);
+        writer.work(&world).expect("backed up");
+        let ticker = writer.ticker();
+        assert!(ticker.flush());
+        assert_eq!(ticker.queue.pace(), Duration::ZERO);
+        assert!(ticker.flush() && ticker.queue.pace() > UPLOAD);
     }
 
     #[test]

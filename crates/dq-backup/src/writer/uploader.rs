@@ -28,8 +28,10 @@ const OVERHEAD: usize = 256;
 /// After a failure, or a pause of this length, a restored cluster may have taken the store over.
 const PAUSE_MAX: Duration = Duration::from_secs(10);
 
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 pub(super) enum Kind {
+    /// Says whose the run is, under this path.
+    Record(String),
     Tick,
     HashList,
 }
@@ -55,6 +57,8 @@ struct Waiting {
     /// The size of the ticks among them, and the part of it that is in memory.
     bytes: usize,
     memory: usize,
+    /// How long the last upload took that has succeeded.
+    upload_time: Duration,
     /// Why the first one must not be stored, and hence none after it.
     obstacle: Option<Unavailable>,
 }
@@ -93,6 +97,16 @@ impl Queue {
         lock(&self.waiting).objects.len()
     }
 
+    /// Returns the shortest time between two ticks at which the store catches up. An outage does not lengthen it, so the times
+    /// within one stay restorable.
+    pub(super) fn pace(&self) -> Duration {
+        let waiting = lock(&self.waiting);
+        match waiting.objects.len() {
+            0 | 1 => Duration::ZERO,
+            _ => 2 * waiting.upload_time,
+        }
+    }
+
     /// Returns what the next tick may take.
     pub(super) fn room(&self) -> Room {
         let (all, waiting) = (self.capacity, lock(&self.waiting));
@@ -124,7 +138,7 @@ impl Queue {
     }
 
     pub(super) fn push(&self, kind: Kind, position: Position, object: Object) {
-        let (mut waiting, (bytes, memory)) = (lock(&self.waiting), cost(kind, &object));
+        let (mut waiting, (bytes, memory)) = (lock(&self.waiting), cost(&kind, &object));
         waiting.bytes += bytes;
         waiting.memory += memory;
         waiting.objects.push_back((kind, position, object.into()));
@@ -170,7 +184,8 @@ impl Queue {
                 break;
             };
             drop(waiting);
-            let path = match kind {
+            let path = match &kind {
+                Kind::Record(path) => path.clone(),
                 Kind::Tick => position.path(),
                 Kind::HashList => position.path_of_hashes(),
             };
@@ -189,11 +204,14 @@ impl Queue {
             {
                 log::warn!("cannot delete old hash lists: {error}");
             }
-            context.reporter.stored(position);
+            if !matches!(kind, Kind::Record(_)) {
+                context.reporter.stored(position);
+            }
             self.avoids_files.store(false, Relaxed);
-            let (mut waiting, (bytes, memory)) = (lock(&self.waiting), cost(kind, &object));
+            let (mut waiting, (bytes, memory)) = (lock(&self.waiting), cost(&kind, &object));
             waiting.bytes -= bytes;
             waiting.memory -= memory;
+            waiting.upload_time = began.elapsed();
             waiting.objects.pop_front();
             let is_empty = waiting.objects.is_empty();
             self.changed.notify_all();
@@ -230,10 +248,10 @@ impl Queue {
 }
 
 /// Returns how much of the queue's capacity an object takes, in all and in memory.
-fn cost(kind: Kind, object: &Object) -> (usize, usize) {
+fn cost(kind: &Kind, object: &Object) -> (usize, usize) {
     match kind {
         Kind::Tick => (object.size + OVERHEAD, object.memory + OVERHEAD),
-        Kind::HashList => (0, 0),
+        Kind::Record(_) | Kind::HashList => (0, 0),
     }
 }
 

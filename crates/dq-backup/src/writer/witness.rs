@@ -10,7 +10,7 @@ use dq_server::internals::TermStart;
 use super::Source;
 use super::ownership::Latest;
 use crate::Result;
-use crate::archive::runs::Runs;
+use crate::archive::lineage;
 use crate::format::time::Time;
 use crate::store::Store;
 use crate::unavailable::Response;
@@ -73,7 +73,7 @@ impl Witness {
             // A backup's name is rounded down.
             return Ok(latest.time.millis() + 1000 <= self.time);
         };
-        let (runs, first) = (Runs::list(store)?, end.number.saturating_sub(TICKS_MAX));
+        let (runs, first) = (lineage::runs(store)?, end.number.saturating_sub(TICKS_MAX));
         let mut ahead = 0;
         for (run, last) in runs
             .chain(end.run, end.number)

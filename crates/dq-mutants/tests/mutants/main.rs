@@ -11,6 +11,7 @@ mod driver;
 mod histories;
 mod known;
 mod leases;
+mod lineage;
 mod pages;
 mod proofs;
 mod receipts;
@@ -172,6 +173,7 @@ fn each_mutant_can_be_made_and_has_a_case() {
         driver::MUTANTS,
         histories::MUTANTS,
         leases::MUTANTS,
+        lineage::MUTANTS,
         pages::MUTANTS,
         proofs::MUTANTS,
         receipts::MUTANTS,

@@ -44,10 +44,7 @@ impl ListBackups {
         row("NAME", "STATE", "DATABASES", "BYTES")?;
         let (history, mut failed) = (History::read(&store, &entries), Vec::new());
         for &entry in &entries {
-            if history
-                .as_ref()
-                .is_ok_and(|it| it.strangers.contains(&entry))
-            {
+            if history.as_ref().is_ok_and(|it| it.is_foreign(&entry)) {
                 row(&entry.name(), "foreign", "-", "-")?;
                 continue;
             }

@@ -424,7 +424,7 @@ fn is_refusal(error: &(dyn Error + 'static)) -> bool {
     error.is::<DamagedPage>() || from_leader.is_some_and(|error| error.sqlite_code().is_some())
 }
 
-/// Checks that a path does not exist, and that its parent directory does.
+/// Checks that neither a path nor a journal for it exists, and that its parent directory does.
 fn check_new_path(path: &Path) -> Result<()> {
     if let Err(error) = parent(path).metadata()
         && error.kind() == io::ErrorKind::NotFound
@@ -436,6 +436,18 @@ fn check_new_path(path: &Path) -> Result<()> {
     }
     if path.try_exists().map_err(|error| at(path, &error))? {
         bail!("{} already exists: choose another path", path.display());
+    }
+    for journal in ["-wal", "-journal"].map(|it| dq_os::file::with_suffix(path, it)) {
+        // An empty one has no effect, and an import leaves a directory of this name.
+        if journal
+            .metadata()
+            .is_ok_and(|it| it.is_file() && it.len() > 0)
+        {
+            let (journal, path) = (journal.display(), path.display());
+            bail!(
+                "{journal} is left from an earlier file, and SQLite would apply it to {path}: delete it, or choose another path"
+            );
+        }
     }
     Ok(())
 }

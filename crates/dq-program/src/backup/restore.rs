@@ -11,7 +11,7 @@ use dq_backup::internals::{
     BackupDir, Download, Fetched, History, Identities, Provenance, Stored, TakeOver, Time,
     file_name, file_names, is_user_data, quoted, replay,
 };
-use dq_client::{Cluster, Connection};
+use dq_client::{Cluster, Connection, Error, ErrorKind};
 
 use super::rebuild::Rebuild;
 use super::{check_new_path, list, printable};
@@ -41,7 +41,7 @@ pub(crate) struct Restore {
     /// Write SQLite files into this new directory, instead of loading them into a cluster.
     #[arg(long, value_name = "DIR", conflicts_with_all = ["server", "replace", "in_parts"])]
     to: Option<PathBuf>,
-    /// Replace the contents of the databases. Without this option, each must have no tables, or equal the backup already.
+    /// Replace the contents of the databases. Without this option, each must have no tables, or be as a restore of this backup has left it.
     #[arg(long)]
     replace: bool,
     /// Use several transactions per database, so that it can exceed 256 MiB even if a member runs C dqlite. Clients see
@@ -107,12 +107,22 @@ impl Restore {
                 self.path.display()
             );
         }
+        let text = self.path.to_string_lossy();
+        let (location, _) = self.choice.location(&text);
         if self.choice.latest && self.to.is_none() {
             self.check_is_shared()?;
         }
-        let text = self.path.to_string_lossy();
-        let (location, _) = self.choice.location(&text);
-        let mut rebuild = self.rebuild(location);
+        // A wrong source is reported before the wait for a leader. The chart's repeat needs none.
+        let is_scheduled = self.choice.latest || self.choice.at.is_some();
+        if is_scheduled && !self.once {
+            list::entries(&*store::parse(location)?.for_reading()?)?;
+            Identities::read(&self.choice.identity)?;
+        }
+        let mut rebuild = if is_scheduled {
+            self.rebuild(location)?
+        } else {
+            None
+        };
         let earlier = rebuild
             .as_ref()
             .and_then(Rebuild::earlier)
@@ -156,6 +166,9 @@ impl Restore {
         match &self.to {
             Some(directory) => write_directory(&fetched, &checked, directory)?,
             None => {
+                if !is_scheduled {
+                    rebuild = self.rebuild(location)?;
+                }
                 let missing = to_load(&self.target, checked, options)?;
                 if let Some(rebuild) = &mut rebuild {
                     rebuild.begin(&self.target, fetched.time, &fetched.files)?;
@@ -179,7 +192,10 @@ impl Restore {
     }
 
     /// Reads what an earlier restore has recorded, if this one goes into a cluster that can say so.
-    fn rebuild(&self, location: &str) -> Option<Rebuild> {
+    fn rebuild(&self, location: &str) -> Result<Option<Rebuild>> {
+        if self.to.is_some() {
+            return Ok(None);
+        }
         let state = match self.choice.at {
             Some(time) => Some(time.to_string()),
             None => self.choice.latest.then(|| "latest".to_owned()),
@@ -189,8 +205,13 @@ impl Restore {
         let (location, take_over) = (path.display(), self.take_over);
         let request = state.filter(|_| self.database.is_empty());
         let request = request.map(|state| format!("{location} {state} take-over={take_over}"));
-        // Any lasting problem with the cluster also fails the load, which explains it.
-        (self.to.is_none()).then(|| Rebuild::read(&self.target, request).ok())?
+        match Rebuild::read(&self.target, request) {
+            Err(error) if error.downcast_ref().map(Error::kind) == Some(ErrorKind::NoLeader) => {
+                Err(error)
+            }
+            // C dqlite keeps no record, and a certificate need not cover it.
+            read => Ok(read.ok()),
+        }
     }
 
     fn owns(&self, location: &str) -> Result<bool> {
@@ -265,7 +286,7 @@ impl Choice {
         ))
     }
 
-    /// Splits off a backup's name, which excludes the states before it, for a time that two clocks have shown.
+    /// Splits off a backup's name, which selects that backup's lineage from there on.
     fn location<'t>(&self, text: &'t str) -> (&'t str, Option<Entry>) {
         let parts = text.trim_end_matches('/').rsplit_once('/');
         let named = parts.and_then(|(location, name)| Some((location, Some(Entry::parse(name)?))));
@@ -283,11 +304,14 @@ impl Choice {
         let store = store::parse(location)?.for_reading()?;
         let mut entries = list::entries(&*store)?;
         entries.retain(|entry| first.is_none_or(|first| entry.time >= first.time));
-        let history = History::read(&store, &entries)?;
-        for stranger in entries.extract_if(.., |it| history.strangers.contains(it)) {
+        let history = match first {
+            Some(_) => History::read_from_first(&store, &entries)?,
+            None => History::read(&store, &entries)?,
+        };
+        for foreign in entries.extract_if(.., |it| history.is_foreign(it)) {
             log::warn!(
                 "skipping {}, which another cluster has made",
-                stranger.name()
+                foreign.name()
             );
         }
         let end = match self.at {
@@ -300,7 +324,7 @@ impl Choice {
             history.check_is_encrypted(end)?;
         }
         let check_is_latest = |time| match (self.at, as_of) {
-            (None, None) => history.check_has_no_successor(time),
+            (None, None) => history.check_is_latest(time),
             _ => Ok(()),
         };
         if let Some(end) = end {

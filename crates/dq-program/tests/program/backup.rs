@@ -107,6 +107,16 @@ fn backup_and_restore_cover_all_databases() {
     cluster.run("backup --database app.db", &file);
     let read = |file: &Path| fs::read(file).expect("it is there");
     assert!(read(&file) == read(&directory.join("app.db")));
+    for suffix in ["-wal", "-journal"] {
+        let journal = cluster.path(&format!("copy{suffix}"));
+        fs::write(&journal, "old pages").expect("written");
+        cluster.refuses(
+            "backup --database app.db",
+            &cluster.path("copy"),
+            "SQLite would apply it",
+        );
+        fs::remove_file(journal).expect("removed");
+    }
     let both = "backup --database absent --database app.db";
     cluster.refuses(both, &cluster.path("two"), "absent");
     assert_eq!(
@@ -263,7 +273,8 @@ fn scheduled_backups_continue_after_failover() {
     wait_for(TIMEOUT, "only two and the foreign directory", || {
         let names = names(&directory);
         let others = names.iter().filter(|name| !name.ends_with('Z'));
-        others.eq([".dq-store", "2020-01-01", "dq-cluster"]) && backups(&directory).len() == 2
+        others.eq([".dq-store", "2020-01-01", "dq-cluster", "dq-lineage"])
+            && backups(&directory).len() == 2
     });
 
     let newest = directory.join(&backups(&directory).last().expect("two").1);

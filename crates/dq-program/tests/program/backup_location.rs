@@ -225,6 +225,19 @@ fn only_the_charts_repeat_passes_over_changed_data() {
     fill(&location, 2);
     let drill = single(&[]);
     restore(&location, &drill, &[]).succeeds();
+    let listed = dq_server([
+        "sql",
+        "--database=app",
+        "-c",
+        ".databases",
+        "--server",
+        drill.address(),
+    ])
+    .succeeds();
+    assert!(
+        listed.contains("app") && !listed.contains(".dq-"),
+        "{listed}"
+    );
     restore(&location, &drill, &[]).succeeds_with("equals the backup already");
     insert(&drill, "app", 1);
     restore(&location, &drill, &[]).fails_with("is not empty");
@@ -275,6 +288,52 @@ fn predecessor_that_returns_at_another_site_is_a_stranger_from_then_on() {
     insert(&owner, "app", 1);
     wait_for_rows(&location, 3);
     assert_eq!(rows_at(&location, before), 1);
+}
+
+#[test]
+fn first_site_that_returns_is_passed_over_although_a_mirror_copies_its_changes() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let [first, second] = ["first", "second"].map(|it| Location::directory(&dir.path().join(it)));
+    let mirror = || {
+        let (from, to) = (Path::new(&first.path), Path::new(&second.path));
+        let mut copy = Command::new("cp");
+        // Some versions fail if they skip a file.
+        copy.arg("-rn").arg(from.join(".")).arg(to).ends()
+    };
+    let (mut returning, _) = fill(&first, 90);
+    mirror();
+    let marker = Path::new(&second.path).join("dq-cluster");
+    fs::remove_file(&marker).expect("removed");
+    let (mut owner, time) = fill(&second, 2);
+    for count in [91, 92] {
+        lead_again(&mut returning);
+        insert(&returning, "app", 1);
+        wait_for_rows(&first, count);
+        returning.stop().expect("it stops");
+    }
+    mirror();
+    let drill = single(&[]);
+    let (code, said) = restore(&second, &drill, &[]).ends();
+    assert_eq!((code, latest(&second)), (Some(0), Ok(2)));
+    assert_contains!(said, "skipping newer changes");
+    lead_again(&mut owner);
+    insert(&owner, "app", 1);
+    wait_for_rows(&second, 3);
+    owner.stop().expect("it stops");
+
+    // Only a backup's name gets past a damaged marker.
+    fs::write(&marker, "-\nkeep=a week\n").expect("written");
+    assert_contains!(latest(&second).unwrap_err(), "line 2 of", "dq-cluster");
+    let backup = Path::new(&second.path).join(second.full_backups().pop().expect("a backup"));
+    let at = format!("--at={}", humantime::format_rfc3339_millis(time));
+    for (name, arguments) in [("plain", &[][..]), ("timed", &[&at])] {
+        let mut restore = dq_server(["restore", "--to"]);
+        restore
+            .arg(dir.path().join(name))
+            .args(arguments)
+            .arg(&backup)
+            .succeeds();
+    }
 }
 
 #[test]
@@ -374,7 +433,8 @@ fn old_image_is_refused_although_its_log_has_grown_meanwhile() {
         }
         // The last run is a short one.
         server.kill().expect("killed");
-        let runs = || directory::names(&Path::new(&location.path).join("changes")).len();
+        let names = || directory::names(&Path::new(&location.path).join("changes"));
+        let runs = || names().iter().filter(|it| !it.contains('.')).count();
         let before = runs();
         lead_again(&mut server);
         wait_for(TIMEOUT, "a run", || runs() > before);

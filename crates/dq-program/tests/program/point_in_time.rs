@@ -73,7 +73,9 @@ fn children(directory: impl AsRef<Path>) -> Vec<PathBuf> {
 }
 
 fn runs(location: &Location) -> Vec<PathBuf> {
-    children(format!("{}/changes", location.path))
+    let mut found = children(format!("{}/changes", location.path));
+    found.retain(|it| it.is_dir());
+    found
 }
 
 #[test]

@@ -1,15 +1,13 @@
 //! Listing and deleting the cluster's databases.
 
 use dq_client::{DatabaseInfo, Error, Result, RetryPolicy};
+use dq_wire::catalog::{PREFIX, is_internal};
 use dq_wire::codes::wire::CANTOPEN;
 
 use super::Node;
 use crate::freshness::Need;
 use crate::node::request::open::check_name;
 use crate::reader::TIMEOUT;
-
-/// How the names of dq's own databases begin.
-pub(super) const OWN: &str = ".dq-";
 
 impl Node {
     /// Returns the cluster's databases, sorted by name, as fresh as a read. A database is listed from its first write until it is deleted.
@@ -21,9 +19,7 @@ impl Node {
         let _pass = self.readers().shared().gate.enter()?;
         // A leader that is cut off would list its own state too, so this is a read like any other.
         (self.readers().shared()).wait(Need::Latest, TIMEOUT)?;
-        let mut databases = self.pool("").cluster().databases_at(self.address())?;
-        databases.retain(|database| !database.name.starts_with(OWN));
-        Ok(databases)
+        self.pool("").cluster().databases_at(self.address())
     }
 
     /// Deletes a database on all nodes, if it exists. Its handles stay usable, and see an empty database.
@@ -32,9 +28,9 @@ impl Node {
     /// As for any write, or the name is not valid or is one of dq's own.
     pub fn delete_database(&self, name: &str) -> Result<()> {
         check_name(name.as_bytes())?;
-        if name.starts_with(OWN) {
+        if is_internal(name.as_bytes()) {
             let message =
-                format!("{name:?} cannot be deleted: names that begin with {OWN} are dq's own");
+                format!("{name:?} cannot be deleted: names that begin with {PREFIX} are dq's own");
             return Err(Error::failure(CANTOPEN, message.as_bytes()));
         }
         // The application's setup may depend on what the database holds, or write to it.

@@ -144,7 +144,7 @@ impl Node {
     /// Returns a pool of connections to the cluster's leader for a database, which is created on first use. The pool
     /// connects lazily, so this works before there is a leader. Create a pool once and reuse it.
     pub fn pool(&self, database: &str) -> Pool {
-        if !database.starts_with(databases::OWN) {
+        if !dq_wire::catalog::is_internal(database.as_bytes()) {
             return self.0.readers.pool(database);
         }
         // The application's setup is not meant for dq's own databases, and may forbid writes.

@@ -9,7 +9,7 @@ use dq_os::lock;
 use super::{Active, Take, Ticker};
 use crate::Result;
 use crate::archive::history::History;
-use crate::archive::runs::Runs;
+use crate::archive::lineage::Lineage;
 use crate::format::position::Position;
 use crate::format::tick::{self, Before, Keys};
 use crate::format::time::Time;
@@ -49,7 +49,8 @@ impl Ticker {
         let (context, store) = (&self.context, &*self.context.store);
         let sample = context.sample()?;
         context.ownership.check_stopped()?;
-        let runs = Runs::list(store)?;
+        let lineage = Lineage::read(store)?;
+        let runs = lineage.runs(store)?;
         let end = runs.end(store)?;
         if let Some((end, _)) = end.filter(|(end, _)| end.index >= sample.index) {
             return Ok(end);
@@ -65,7 +66,7 @@ impl Ticker {
         context.check_members()?;
         let (pages, hashes) = (context.settings.recipients.clone(), key.recipients());
         check_encryption(store, &pages)?;
-        let mut active = Active::new(&runs, sample, Keys { pages, hashes });
+        let mut active = Active::new(lineage, &runs, sample, Keys { pages, hashes });
         let from = active.bridge(&tip, &self.queue)?;
         self.store()?;
         log::info!("stored the changes since {from} in {store}");

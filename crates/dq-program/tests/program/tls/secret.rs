@@ -376,7 +376,8 @@ fn openssl_accepts_a_node_throughout_a_rotation() {
                 admits(with_secret(&new), &server)
             });
             assert!(connects(&before));
-            server.restart().expect("it restarts");
+            server.stop().expect("it stops");
+            server.start_again().expect("it starts");
             wait_for("it still knows the older one", || connects(&before));
         }
         write(&dir, "secret", &format!("{new}{old}"));

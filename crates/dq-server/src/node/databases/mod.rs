@@ -103,10 +103,13 @@ impl DatabaseRegistry {
         node
     }
 
-    /// Returns the committed versions, without those of databases that exist only because a session has them open.
-    pub(crate) fn written(&self) -> impl Iterator<Item = &Version> {
-        let committed = self.by_name.values().map(|db| &db.committed);
-        committed.filter(|version| !version.holds_nothing())
+    /// Returns the number of databases, without dq's own and those that exist only because a session has them open.
+    pub(crate) fn user_count(&self) -> usize {
+        let of_users =
+            (self.by_name.iter()).filter(|(name, _)| !dq_wire::catalog::is_internal(name));
+        of_users
+            .filter(|(_, it)| !it.committed.holds_nothing())
+            .count()
     }
 
     /// Returns the size of the written databases, in bytes.

@@ -169,7 +169,7 @@ impl Replica {
         let count = |of: fn(&Head) -> usize| self.leadership.heads().map(of).sum();
         Levels {
             members: members.collect(),
-            databases: self.databases.written().count(),
+            databases: self.databases.user_count(),
             database_bytes: self.databases.bytes(),
             sessions: self.databases.by_name.values().map(|db| db.opens).sum(),
             writers_waiting: count(|head| head.lock.waiting()),
