@@ -10,8 +10,9 @@
 use std::time::Duration;
 
 use dq_os::clock::now_ms;
+use dq_wire::catalog::{CHALLENGE, LEASE};
 use dq_wire::codes::{ERROR, FULL};
-use dq_wire::lease::{CREATE, Fence};
+use dq_wire::lease::Fence;
 
 use crate::config::Config;
 use crate::error::Result;
@@ -30,17 +31,6 @@ const MARGIN: u64 = 1;
 /// A renewal on a dead connection must leave time for another one.
 const REQUEST_TIMEOUT: u64 = 3;
 
-/// The trigger turns the first attempt to take a held lease into a challenge.
-const CREATE_CHALLENGES: &str = "
-CREATE TABLE IF NOT EXISTS challenge (name TEXT PRIMARY KEY, holder TEXT NOT NULL, counter INTEGER NOT NULL);
-CREATE TRIGGER IF NOT EXISTS challenge_first BEFORE UPDATE OF holder ON lease
-WHEN old.duration_ms > 0 AND new.holder <> old.holder AND (old.name, old.holder, old.counter) NOT IN challenge
-BEGIN
-    UPDATE lease SET counter = old.counter + 1 WHERE name = old.name;
-    DELETE FROM challenge WHERE name = old.name;
-    INSERT INTO challenge VALUES (old.name, old.holder, old.counter + 1);
-    SELECT RAISE(IGNORE);
-END";
 const READ: &str = "SELECT holder, counter, duration_ms, (name, holder, counter) IN challenge FROM lease WHERE name = ?";
 const ACQUIRE: &str = "INSERT INTO lease VALUES (?1, ?2, 0, ?3) ON CONFLICT (name) DO UPDATE
     SET holder = ?2, counter = counter + 1, duration_ms = ?3 WHERE holder = ?4 AND counter = ?5";
@@ -246,7 +236,7 @@ impl Candidate {
     fn with_tables<T>(&self, request: impl Fn() -> Result<T>) -> Result<T> {
         match request() {
             Err(error) if error.sqlite_code() == Some(ERROR) => {
-                let create = format!("BEGIN IMMEDIATE; {CREATE}; {CREATE_CHALLENGES}; COMMIT");
+                let create = format!("BEGIN IMMEDIATE; {LEASE}; {CHALLENGE}; COMMIT");
                 self.pool.execute(&create, ()).and_then(|_| request())
             }
             result => result,

@@ -59,8 +59,11 @@ pub mod repair {
 /// The state machine.
 pub mod node {
     pub use crate::node::databases::{self, apply};
+    pub use crate::node::gate;
     pub use crate::node::raft::codec;
+    pub use crate::node::request::fence::Lease;
     pub use crate::node::request::read_confirmation;
+    pub use crate::node::request::restore_only::Location;
     pub use crate::node::sessions::connection;
     pub use crate::node::{
         BootstrapError, IncomingSnapshotError, Input, Output, Polled, ProbeResponse,

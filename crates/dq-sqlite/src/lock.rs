@@ -102,7 +102,7 @@ fn take_lease(node: &Node, name: String) -> dq_client::Result<Fence> {
     let random = dq_os::random();
     let holder = format!("{}/{random:016x}", node.address());
     let leases = node.pool(lease::DATABASE);
-    leases.execute(lease::CREATE, ())?;
+    leases.execute(dq_wire::catalog::LEASE, ())?;
     leases.execute("REPLACE INTO lease VALUES (?, ?, 0, 0)", (&name, &holder))?;
     Ok(Fence {
         lease: name.into(),

@@ -2,12 +2,8 @@
 
 use crate::codec::{DecodeError, Reader, put_blob};
 
-/// The database with the table `lease`.
+/// The database with the table `lease`, and the others of the [catalog](crate::catalog).
 pub const DATABASE: &str = ".dq-leases";
-
-/// Creates the table `lease`.
-pub const CREATE: &str = "CREATE TABLE IF NOT EXISTS lease (
-    name TEXT PRIMARY KEY, holder TEXT NOT NULL, counter INTEGER NOT NULL, duration_ms INTEGER NOT NULL)";
 
 /// The most fences of one commit. The leader checks them on its event loop.
 pub const FENCES_MAX: usize = 256;

@@ -282,10 +282,7 @@ impl Ownership {
 
     fn record_refusal(&self, claim: &Claim) -> Result<()> {
         let leases = self.source.leases()?;
-        leases.execute(
-            &format!("CREATE TABLE IF NOT EXISTS {REFUSALS} (claim TEXT PRIMARY KEY)"),
-            (),
-        )?;
+        leases.execute(dq_wire::catalog::BACKUP_REFUSALS, ())?;
         leases.execute(
             &format!("INSERT OR IGNORE INTO {REFUSALS} VALUES (?)"),
             (&claim.id,),

@@ -86,9 +86,7 @@ pub(super) fn key(source: &dyn Source) -> Result<Identities> {
         return Identities::parse(identity);
     }
     let leases = source.leases()?;
-    let create =
-        "CREATE TABLE IF NOT EXISTS backup_key (id INTEGER PRIMARY KEY, identity TEXT NOT NULL)";
-    leases.execute(create, ())?;
+    leases.execute(dq_wire::catalog::BACKUP_KEY, ())?;
     leases.execute(
         "INSERT OR IGNORE INTO backup_key VALUES (1, ?)",
         (Identities::generate()?,),

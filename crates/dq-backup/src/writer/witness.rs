@@ -47,11 +47,8 @@ impl Witness {
 
     /// Keeps an earlier one.
     pub(super) fn record(self, source: &dyn Source) -> Result<()> {
-        let (leases, columns) = (source.leases()?, "id INTEGER PRIMARY KEY, log_index, time");
-        leases.execute(
-            &format!("CREATE TABLE IF NOT EXISTS {TABLE} ({columns})"),
-            (),
-        )?;
+        let leases = source.leases()?;
+        leases.execute(dq_wire::catalog::BACKUP_UNCHECKED, ())?;
         let insert = format!("INSERT OR IGNORE INTO {TABLE} VALUES (1, ?, ?)");
         leases.execute(&insert, (self.index.cast_signed(), self.time))?;
         Ok(())

@@ -6,6 +6,7 @@ mod confirmations;
 mod deltas;
 mod disconnects;
 mod early_results;
+mod gate;
 mod leaderless;
 mod limits;
 mod named_locks;

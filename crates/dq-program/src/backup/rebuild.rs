@@ -6,7 +6,7 @@
 use dq_backup::internals::{Files, Time, is_user_data};
 use dq_client::{Cluster, Pool};
 use dq_wire::codes::{AUTH, READONLY};
-use dq_wire::{lease, restore};
+use dq_wire::{catalog, lease};
 
 use super::restore::{connect, has_schema};
 use crate::Result;
@@ -92,7 +92,7 @@ impl Rebuild {
             keeps_others_out,
         );
         let replace = "REPLACE INTO restore VALUES (1, ?, ?, ?, FALSE, ?)";
-        let recorded = (self.leases.execute(restore::CREATE, ()))
+        let recorded = (self.leases.execute(catalog::RESTORE, ()))
             .and_then(|_| self.leases.execute(replace, row));
         match recorded {
             // The certificate need not cover more than the databases of the backup.

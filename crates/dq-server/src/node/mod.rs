@@ -25,7 +25,7 @@
 //! - Raft's effects run only from the top level, which is this file, and never while a connection is being served.
 //! - Outputs are executed in the order they were emitted.
 //!
-//! [`request`] takes a client request from its bytes to its response. The state has four parts, each with its own
+//! [`request`] takes a client request from its bytes to its response, and [`gate`] decides whether it may go on. The state has four parts, each with its own
 //! methods:
 //!
 //! - [`sessions`]: connections, their scheduling and their memory limits;
@@ -60,6 +60,7 @@ use sessions::connection::{Conn, ConnId};
 
 pub mod databases;
 pub(crate) mod for_backups;
+pub mod gate;
 mod interface;
 mod invariants;
 pub(crate) mod leader;

@@ -3,7 +3,7 @@
 use dq_client::internals::pages::PageClient;
 use dq_client::{Config, MemStore};
 use dq_wire::codes::{IOERR, READONLY};
-use dq_wire::lease::{CREATE, DATABASE, FENCES_MAX, Fence};
+use dq_wire::lease::{DATABASE, FENCES_MAX, Fence, LEASE};
 
 use crate::cluster::{Cluster, TIMEOUT};
 

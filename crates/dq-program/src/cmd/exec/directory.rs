@@ -15,9 +15,6 @@ use super::{Exec, access, lease};
 use crate::Result;
 use crate::connect::quick;
 
-const CREATE: &str =
-    "CREATE TABLE IF NOT EXISTS owner (name TEXT PRIMARY KEY, uid INTEGER NOT NULL)";
-
 /// Returns the directory's full path, after creating it or removing what a killed `exec` has left mounted there.
 pub(super) fn prepare(exec: &Exec, current: Option<&Path>) -> Result<PathBuf> {
     let given = exec.mount.as_ref().or(exec.preload.as_ref());
@@ -72,7 +69,7 @@ pub(super) fn record_owner(exec: &Exec, uid: u32) -> Result<()> {
     if uid != 0
         && let Some((pool, name)) = record(exec)?
     {
-        pool.execute(CREATE, ())?;
+        pool.execute(dq_wire::catalog::OWNER, ())?;
         pool.execute("REPLACE INTO owner VALUES (?, ?)", (&name, i64::from(uid)))?;
     }
     Ok(())

@@ -8,6 +8,7 @@ use std::time::Duration;
 use crossbeam_channel::{Sender, bounded};
 use dq_client::{Pool, RetryPolicy};
 use dq_volume::Metrics;
+use dq_wire::catalog::INSTANCE;
 use dq_wire::codes::ERROR;
 use dq_wire::lease::DATABASE;
 use serde::Serialize;
@@ -17,8 +18,7 @@ use crate::connect::{REFRESH_INTERVAL, Target, quick};
 
 const INTERVAL: Duration = Duration::from_secs(3);
 
-const CREATE: &str = "CREATE TABLE IF NOT EXISTS instance (id TEXT PRIMARY KEY, name TEXT NOT NULL, expires INTEGER NOT NULL) WITHOUT ROWID;
-    DELETE FROM instance WHERE expires < strftime('%s') + 0";
+const EXPIRE: &str = "DELETE FROM instance WHERE expires < strftime('%s') + 0";
 const RENEW: &str = "REPLACE INTO instance VALUES (?, ?, strftime('%s') + 8)";
 const READ: &str = "SELECT id, id IN (SELECT holder FROM lease WHERE duration_ms > 0) FROM instance
     WHERE name = ? AND expires >= strftime('%s') + 0 ORDER BY id";
@@ -87,7 +87,8 @@ pub(crate) fn remove(pool: &Pool, id: &str) {
 }
 
 fn renew(pool: &Pool, row: &[String; 2], is_listed: bool) -> bool {
-    (is_listed || pool.execute(CREATE, ()).is_ok()) && pool.execute(RENEW, row).is_ok()
+    let prepare = || pool.execute(&format!("{INSTANCE}; {EXPIRE}"), ());
+    (is_listed || prepare().is_ok()) && pool.execute(RENEW, row).is_ok()
 }
 
 /// Each as `HOST/PID`.

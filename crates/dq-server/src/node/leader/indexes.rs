@@ -155,15 +155,15 @@ impl Replica {
         databases.for_each(|it| it.is_last_written_by_c = true);
     }
 
-    /// Returns whether an OPEN has to wait for a check, which this starts if it is due.
-    pub(crate) fn awaits_index_check(&mut self, opening: &OpenRequest) -> bool {
+    /// Starts a check if a SQL client opens a database for which one is due. Returns whether one is running.
+    pub(crate) fn check_indexes_if_due(&mut self, opening: &OpenRequest) -> bool {
         let is_client = !opening.for_pages && !opening.is_checker;
         let database = self
             .databases
             .by_name
             .get(&opening.name)
             .filter(|_| is_client && self.settings.checks_indexes);
-        let (Some(database), Some(leader)) = (database, &self.leadership.leader) else {
+        let (Some(database), Some(leader)) = (database, self.leadership.serving()) else {
             return false;
         };
         let written_by = database.committed.sqlite_version();

@@ -17,8 +17,6 @@
 //!
 //! A transaction that fits into one entry waits in the same queue while the [budget](super::bulk_budget) has no room for it.
 
-use std::slice;
-
 use bytes::Bytes;
 use dq_raft::EntryKind;
 use dq_vfs::{Access, PAGE_SIZE, Version, Write, WriteSet};
@@ -26,10 +24,11 @@ use dq_wire::{encode_piece_header, encode_undo};
 
 use super::bulk_budget::Charge;
 use super::head::{Head, payload};
-use crate::error::{FULL, Refusal};
+use crate::error::FULL;
 use crate::exec::{Finished, Outcome};
 use crate::node::databases::apply::Frames;
 use crate::node::databases::base_id;
+use crate::node::gate::{Attempt, Reason, Verdict};
 use crate::node::sessions::connection::{Conn, ConnId};
 use crate::node::{Leadership, Replica, ruled_out};
 
@@ -219,38 +218,43 @@ impl Replica {
         let leader = serving.filter(|_| is_open);
         let head = leader.and_then(|leader| leader.heads.get(&large.database));
         let Some(head) = head else {
-            return self.abort_large(&FULL);
+            return self.abort_large(FULL.code, FULL.message);
         };
-        if self.raft.driver.is_out_of_space() {
-            log::warn!(
-                "node {}: aborted a transaction of {} MiB because the disk is full",
-                self.settings.id,
-                (large.write_set.pages.len() * PAGE_SIZE) >> 20
-            );
-            return self.abort_large(&FULL);
+        let (id, pages, is_first) = (large.conn, large.write_set.pages.len(), large.chunks == 0);
+        let (base, is_ahead) = (head.version.clone(), head.is_ahead());
+        let is_whole = is_first && !self.needs_chunks(&large.write_set);
+        let left = pages - large.applied;
+        let count = left.min((self.settings.chunk_bytes / PAGE_SIZE).max(1));
+        if let Verdict::Refuse(reason) = self.ask_gate_by_id(id, Attempt::Commit { shrinks: false })
+        {
+            let (id, size) = (self.settings.id, (pages * PAGE_SIZE) >> 20);
+            log::warn!("node {id}: aborted a transaction of {size} MiB because the disk is full");
+            return self.refuse_large(reason);
         }
-        if large.chunks == 0 && !self.needs_chunks(&large.write_set) {
+        if is_whole {
             return self.publish_whole();
         }
-        if head.is_ahead() {
+        if is_ahead {
             return; // transactions before it are under way
         }
-        if large.chunks == 0
-            && large.write_set.pages.len() * PAGE_SIZE > self.settings.entry_bytes_max
+        if is_first
+            && pages * PAGE_SIZE > self.settings.entry_bytes_max
             && self.raft.driver.not_known_to_read_pieces().is_some()
         {
             // A member joined after the job finished. It may be needed for the quorum, and may not support chunks.
-            return self.abort_large(&FULL);
+            return self.abort_large(FULL.code, FULL.message);
         }
-        let base = head.version.clone();
-        let left = large.write_set.pages.len() - large.applied;
-        let count = left.min((self.settings.chunk_bytes / PAGE_SIZE).max(1));
+        if count == left
+            && let Verdict::Refuse(reason) = self.ask_gate_by_id(id, Attempt::Publish { pages: 0 })
+        {
+            return self.refuse_large(reason);
+        }
+        let Some(large) = self.leadership.serving().and_then(|it| it.large.front()) else {
+            return ruled_out("the transaction is still queued");
+        };
         let frames = large.chunk(count, &base);
         if count == left {
-            return match conn.and_then(|conn| self.fence_refusal(conn)) {
-                Some(why) => self.abort_large(why),
-                None => self.publish_large(frames, &base),
-            };
+            return self.publish_large(frames, &base);
         }
         let index = self.raft.driver.last_index() + 1;
         let pages = frames.pages.iter().map(|(_, page)| page);
@@ -265,6 +269,12 @@ impl Replica {
         } else {
             self.proposal_refused(&outcome);
         }
+    }
+
+    fn ask_gate_by_id(&mut self, id: ConnId, attempt: Attempt<'_>) -> Verdict {
+        let mut verdict = Verdict::Go;
+        self.with(id, |node, conn| verdict = node.ask_gate(conn, attempt));
+        verdict
     }
 
     /// If the entry at `index` is a non-final chunk proposed by this leader, returns its pages.
@@ -290,7 +300,7 @@ impl Replica {
             Ok(version) => version,
             Err(why) => {
                 log::error!("node {}: a commit was refused: {why}", self.settings.id);
-                return self.abort_large(&FULL);
+                return self.abort_large(FULL.code, FULL.message);
             }
         };
         let large = self.leadership.pop_large();
@@ -318,10 +328,6 @@ impl Replica {
         let Some(first) = self.leadership.serving().and_then(|it| it.large.front()) else {
             return ruled_out("only a queued transaction is published");
         };
-        // Others may have used up the disk space meanwhile. For a job, that is checked when it finishes.
-        if first.finished.is_none() && !self.has_space_for(slice::from_ref(&first.write_set)) {
-            return self.abort_large(&FULL);
-        }
         if !self.charge_budget(Charge::of(&first.database, &first.write_set)) {
             return;
         }
@@ -337,18 +343,28 @@ impl Replica {
         });
     }
 
+    fn refuse_large(&mut self, reason: Reason) {
+        let (code, message) = self.explain(reason);
+        self.abort_large(code, &message);
+    }
+
     /// Fails the first large transaction, and tells all nodes to discard its chunks.
-    fn abort_large(&mut self, why: &Refusal) {
+    fn abort_large(&mut self, code: u64, message: &str) {
         let Some(large) = self.leadership.pop_large() else {
             return ruled_out("only a queued transaction is aborted");
         };
         // A job's connection still references the pages, and frees them on a thread that can afford the time.
         drop(large.write_set);
         match large.finished {
-            Some(finished) => self.abort_large_job(large.conn, &large.database, finished, why),
+            Some(finished) => self.abort_large_job(
+                large.conn,
+                &large.database,
+                finished,
+                Outcome::failed(code, message),
+            ),
             None => self.with(large.conn, |node, conn| {
                 if (conn.session.as_ref()).is_some_and(|session| session.serial == large.session) {
-                    node.abort_page_commit(conn, &large.database, why);
+                    node.abort_page_commit(conn, &large.database, code, message);
                 }
             }),
         }
@@ -366,7 +382,7 @@ impl Replica {
         id: ConnId,
         database: &Bytes,
         mut finished: Finished,
-        why: &Refusal,
+        outcome: Outcome,
     ) {
         if let Some(head) = self.leadership.head(database) {
             // SQLite believes it has committed. Granting the head again reverts that.
@@ -375,7 +391,7 @@ impl Replica {
                 write: Write::None,
             });
         }
-        finished.outcome = Outcome::failed(why.code, why.message);
+        finished.outcome = outcome;
         self.with(id, |node, conn| {
             if let Some(session) = &mut conn.session {
                 session.is_void |= session.serial == finished.session;

@@ -16,8 +16,9 @@ use dq_wire::pages::SILENCE_MS;
 
 use super::head::Head;
 use crate::config::Settings;
-use crate::error::{BUSY, FULL, INTERRUPTED, READ_ONLY, RESULT_MEMORY_FULL};
+use crate::error::{BUSY, INTERRUPTED, READ_ONLY};
 use crate::exec::Refresh;
+use crate::node::gate::{Attempt, Reason, Verdict};
 use crate::node::request::resume::is_named_lock;
 use crate::node::request::{Executor, State};
 use crate::node::sessions::activity::{CANCELLED_BY_OPERATOR, text};
@@ -499,12 +500,10 @@ impl Leadership {
 
 impl Replica {
     pub(crate) fn take_free_write_lock(&mut self, conn: &Conn) {
-        let has_capacity = self.has_write_capacity() && self.leadership.transfer.quiesce.is_none();
-        if self.restore_only_refusal(conn).is_none()
-            && let Some(head) = self.leadership.head_of(conn)
-            && has_capacity
+        if self.has_write_capacity()
             && conn.may_write()
-            && !self.sessions.has_too_many_results(&self.settings)
+            && self.ask_gate(conn, Attempt::Lock) == Verdict::Go
+            && let Some(head) = self.leadership.head_of(conn)
         {
             head.lock.take_if_free(conn.id);
         }
@@ -533,17 +532,13 @@ impl Replica {
         if head.lock.is_held_by(conn.id) {
             return self.sessions.make_ready(conn, Executor::EventLoop);
         }
-        if self.leadership.transfer.quiesce.is_some() {
-            return self.refuse_unless_done(conn);
-        }
-        if let Some(why) = self.restore_only_refusal(conn) {
-            return self.refuse_write(conn, READ_ONLY.code, &why);
-        }
-        if self.raft.driver.is_out_of_space() {
-            return self.refuse_write(conn, FULL.code, &self.raft.no_space_message());
-        }
-        if self.sessions.has_too_many_results(&self.settings) {
-            return self.refuse_write(conn, RESULT_MEMORY_FULL.code, RESULT_MEMORY_FULL.message);
+        match self.ask_gate(conn, Attempt::Lock) {
+            Verdict::Refuse(Reason::Handover) => return self.refuse_unless_done(conn),
+            Verdict::Refuse(reason) => {
+                let (code, message) = self.explain(reason);
+                return self.refuse_write(conn, code, &message);
+            }
+            Verdict::Go | Verdict::Wait(_) => {}
         }
         let Some(head) = self.leadership.head_of(conn) else {
             return ruled_out("a session that may write has a head");

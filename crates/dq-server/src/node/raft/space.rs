@@ -1,7 +1,7 @@
 //! What clients and operators are told when the cluster cannot store writes.
 
 use dq_raft::DiskTrouble;
-use dq_vfs::{PAGE_SIZE, WriteSet};
+use dq_vfs::PAGE_SIZE;
 
 use super::Raft;
 use crate::error::{EXEC_FAILED, FULL};
@@ -54,9 +54,8 @@ impl Replica {
         Some(left.min(self.raft.driver.append_max()? as usize))
     }
 
-    /// Returns whether a job's writes still fit. Jobs on other databases were admitted against the same space.
-    pub(crate) fn has_space_for(&self, write_sets: &[WriteSet]) -> bool {
-        let pages: usize = write_sets.iter().map(|it| it.pages.len()).sum();
+    /// Returns whether this many pages still fit.
+    pub(crate) fn has_space_for(&self, pages: usize) -> bool {
         (self.space_left()).is_none_or(|left| pages * PAGE_SIZE <= left)
     }
 

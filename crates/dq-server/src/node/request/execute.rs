@@ -9,12 +9,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use dq_vfs::{Version, WriteSet};
-use dq_wire::codes;
 use dq_wire::rights::{NOT_AUTHORIZED, Right};
 
 use super::{Executor, Request, State, Task};
 use crate::error::{EXEC_FAILED, FULL, INTERRUPTED, NOT_LEADER, Refusal};
 use crate::exec::{Finished, Handle, Job, Outcome, Rights, Work};
+use crate::node::gate::{Attempt, Reason, Verdict};
 use crate::node::leader::head::PublishError;
 use crate::node::sessions::activity;
 use crate::node::sessions::connection::{Conn, Session};
@@ -77,24 +77,16 @@ impl Replica {
     /// Starts a request, unless it has to wait for the leader to start serving. Returns whether its first job is ready.
     pub(crate) fn begin(&mut self, conn: &mut Conn) -> bool {
         let reads_here = conn.is_read_only();
-        let Some(request) = &mut conn.request else {
-            return ruled_out("only a request begins");
-        };
-        let needs_leader = match &request.state {
-            State::AwaitingLeader(Task::Open(opening)) => !opening.read_only,
-            State::AwaitingLeader(Task::Sql(_)) => !reads_here,
-            _ => true,
-        };
-        let is_held_back = match &request.state {
-            State::AwaitingLeader(Task::Open(opening)) => {
-                self.is_serving() && self.awaits_index_check(opening)
-                    || needs_leader && self.awaits_backup_location(&opening.name)
+        let (needs_leader, attempt) = match conn.state() {
+            Some(State::AwaitingLeader(Task::Open(opening))) => {
+                (!opening.read_only, Some(Attempt::Open(opening)))
             }
-            State::AwaitingLeader(Task::Sql(_)) if needs_leader => {
-                (conn.session.as_ref()).is_some_and(|it| self.awaits_backup_location(&it.database))
+            Some(State::AwaitingLeader(Task::Sql(_))) => {
+                (!reads_here, (!reads_here).then_some(Attempt::Run))
             }
-            _ => false,
+            _ => (true, None),
         };
+        let is_held_back = attempt.is_some_and(|it| self.ask_gate(conn, it) != Verdict::Go);
         if needs_leader || is_held_back {
             let Some(leader) = &mut self.leadership.leader else {
                 self.finish_refused(conn, &NOT_LEADER);
@@ -105,6 +97,9 @@ impl Replica {
                 return false;
             }
         }
+        let Some(request) = &mut conn.request else {
+            return ruled_out("only a request begins");
+        };
         match std::mem::replace(&mut request.state, State::Running) {
             State::AwaitingLeader(Task::Open(opening)) => self.open_database(conn, opening),
             State::AwaitingLeader(Task::Sql(work)) => {
@@ -148,6 +143,11 @@ impl Replica {
     /// Emits the request's work as a job, along with the SQLite connection and the versions it needs.
     fn send_job(&mut self, conn: &mut Conn, inline: bool) {
         let may_write = conn.may_write();
+        // SQLite decides when the job commits, so the VFS gets the verdict in advance.
+        let refuse = match self.ask_gate(conn, Attempt::Commit { shrinks: false }) {
+            Verdict::Refuse(reason) => Some(self.explain(reason).0 as i32),
+            _ => None,
+        };
         let (Some(session), Some(request)) = (&mut conn.session, &mut conn.request) else {
             return ruled_out("a job has a session and a request");
         };
@@ -177,11 +177,6 @@ impl Replica {
                 .db()
                 .forbid_shrinking(self.raft.driver.peer_on_c_dqlite().is_some());
         }
-        let refuse = if self.raft.driver.transferring() {
-            Some(codes::NOT_LEADER)
-        } else {
-            self.raft.driver.is_out_of_space().then_some(codes::FULL)
-        };
         let rights = Rights {
             head,
             read_pin,
@@ -256,16 +251,14 @@ impl Replica {
             return;
         };
         let name = session.database.clone();
-        if !self.has_space_for(&write_sets) {
+        let pages = write_sets.iter().map(|it| it.pages.len()).sum();
+        if !write_sets.is_empty()
+            && let Verdict::Refuse(reason) = self.ask_gate(conn, Attempt::Publish { pages })
+        {
             // SQLite believes it has committed.
             self.close_session(conn);
-            return self.finish_failed(conn, FULL.code, &self.raft.no_space_message());
-        }
-        if !write_sets.is_empty()
-            && let Some(why) = self.fence_refusal(conn)
-        {
-            self.close_session(conn);
-            return self.finish_refused(conn, why);
+            let (code, message) = self.explain(reason);
+            return self.finish_failed(conn, code, &message);
         }
         let goes_on = matches!(outcome, Outcome::Yield);
         if let Err(why) = self.publish(conn, &name, &mut handle, &write_sets, goes_on) {
@@ -286,11 +279,8 @@ impl Replica {
         if let Outcome::Failed { code, message, .. } = &mut outcome
             && handle.db().wanted_to_shrink()
         {
-            (*code, *message) = (
-                FULL.code,
-                self.shrink_refusal()
-                    .map_or(FULL.message.into(), String::into_bytes),
-            );
+            let (refusal, why) = self.explain(Reason::Shrinks);
+            (*code, *message) = (refusal, why.into_owned().into_bytes());
         }
         let has_ended = !write_sets.is_empty() || matches!(outcome, Outcome::Failed { .. });
         if has_ended && handle.db().has_met_duplicates_trigger() {

@@ -10,10 +10,8 @@ use std::sync::Arc;
 
 use dq_vfs::{Access, BindRef, Db, Error, PageNo, Step, Version, Vfs, Write};
 use dq_wire::codes::ERROR;
-use dq_wire::codes::wire::{IOERR, READONLY};
 use dq_wire::lease::{DATABASE, Fence};
 
-use crate::error::Refusal;
 use crate::node::Replica;
 use crate::node::sessions::connection::Conn;
 
@@ -21,16 +19,17 @@ use crate::node::sessions::connection::Conn;
 const STEPS_MAX: u64 = 10_000;
 const LOADED_PAGES_MAX: u32 = 256;
 
-const DEPOSED: Refusal = Refusal {
-    code: READONLY,
-    message: "the commit was refused, because another instance has the lease of --single or Node::single, or the lock of dq_sqlite::lock: \
-        drop the guard of such a lock, and lock again",
-};
-
-const UNREADABLE: Refusal = Refusal {
-    code: IOERR,
-    message: "the commit was refused, because the leader cannot read the lease in .dq-leases",
-};
+/// Whether a client still has the leases in its fences.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Lease {
+    /// No other instance has one of them, or there is no fence.
+    #[default]
+    Held,
+    /// Another instance has one.
+    Lost,
+    /// The table cannot be read.
+    Unreadable,
+}
 
 /// The fence in a SQL session's terms, or those of a page session's latest commit.
 #[derive(Debug, Default)]
@@ -49,25 +48,26 @@ impl SessionFence {
 }
 
 impl Replica {
-    /// Returns why a session's commit must not be published now, if there is a reason.
-    pub(crate) fn fence_refusal(&self, conn: &Conn) -> Option<&'static Refusal> {
-        let SessionFence { fences, allowed_by } = &conn.session.as_ref()?.fence;
-        if fences.is_empty() {
-            return None;
-        }
-        let name = DATABASE.as_bytes();
-        let leases = match self.leadership.leader.as_ref()?.heads.get(name) {
-            Some(head) => &head.version,
-            None => &self.databases.by_name.get(name)?.committed,
+    /// Compares a session's fences with the head of the leases.
+    pub(crate) fn lease_of(&self, conn: &Conn) -> Lease {
+        let fence = conn.session.as_ref().map(|it| &it.fence);
+        let Some(SessionFence { fences, allowed_by }) = fence.filter(|it| !it.fences.is_empty())
+        else {
+            return Lease::Held;
         };
-        if allowed_by.get() != Some(leases.number()) {
+        let name = DATABASE.as_bytes();
+        let head = (self.leadership.leader.as_ref()).and_then(|it| it.heads.get(name));
+        let committed = self.databases.by_name.get(name).map(|it| &it.committed);
+        if let Some(leases) = head.map(|it| &it.version).or(committed)
+            && allowed_by.get() != Some(leases.number())
+        {
             match has_other_holder(&self.databases.vfs, leases, fences) {
                 Ok(false) => allowed_by.set(Some(leases.number())),
-                Ok(true) => return Some(&DEPOSED),
-                Err(_) => return Some(&UNREADABLE),
+                Ok(true) => return Lease::Lost,
+                Err(_) => return Lease::Unreadable,
             }
         }
-        None
+        Lease::Held
     }
 }
 

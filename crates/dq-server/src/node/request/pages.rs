@@ -34,6 +34,7 @@ use super::{Request, State};
 use crate::error::{BUSY, FULL, INTERRUPTED, NOT_LEADER, READ_ONLY, Refusal, SNAPSHOT_TOO_OLD};
 use crate::freshness::{Need, Verdict};
 use crate::node::databases::change_log::{canonical, version_id};
+use crate::node::gate::{Attempt, Reason, Verdict::Refuse};
 use crate::node::sessions::activity::CANCELLED_BY_OPERATOR;
 use crate::node::sessions::connection::Conn;
 use crate::node::{Output, Replica, ruled_out};
@@ -527,21 +528,19 @@ impl Replica {
         if conn.is_read_only() {
             return self.refuse_with(conn, &READ_ONLY);
         }
-        if self.leadership.transfer.quiesce.is_some() || self.raft.driver.transferring() {
-            return self.reject_write(conn, name, NOT_LEADER.code, NOT_LEADER.message);
-        }
-        if let Some(response) = self.final_response(name, lock) {
+        let verdict = self.ask_gate(conn, Attempt::Lock);
+        // The outcome of an earlier commit needs no lock.
+        if verdict != Refuse(Reason::Handover)
+            && let Some(response) = self.final_response(name, lock)
+        {
             self.unlock_pages(conn, name);
             let mut request = Request::new(State::Running, 0);
             request.ticket = self.raft.driver.read_request(self.now);
             conn.request = Some(request);
             return hold(conn, 0, encode(&response));
         }
-        if let Some(why) = self.restore_only_refusal(conn) {
-            return self.reject_write(conn, name, READ_ONLY.code, &why);
-        }
-        if self.raft.driver.is_out_of_space() && !is_named_lock(name) {
-            return self.reject_write(conn, name, FULL.code, &self.raft.no_space_message());
+        if let Refuse(reason) = verdict {
+            return self.reject_for(conn, name, reason);
         }
         let Some(leader) = &mut self.leadership.leader else {
             return self.refuse_with(conn, &NOT_LEADER);
@@ -736,6 +735,11 @@ impl Replica {
         self.refuse(conn, code, message);
     }
 
+    fn reject_for(&mut self, conn: &mut Conn, name: &Bytes, reason: Reason) {
+        let (code, message) = self.explain(reason);
+        self.reject_write(conn, name, code, &message);
+    }
+
     fn reject_pages(&mut self, conn: &mut Conn, name: &Bytes, why: &BadPages) {
         self.reject_write(conn, name, CORRUPT, &why.to_string());
     }
@@ -795,16 +799,9 @@ impl Replica {
         if let Err(why) = checked {
             return self.reject_pages(conn, name, &why);
         }
-        if page_count < head.page_count()
-            && let Some(why) = self.shrink_refusal()
-        {
-            return self.reject_write(conn, name, FULL.code, &why);
-        }
-        if self.raft.driver.transferring() {
-            return self.reject_write(conn, name, NOT_LEADER.code, NOT_LEADER.message);
-        }
-        if self.raft.driver.is_out_of_space() {
-            return self.reject_write(conn, name, FULL.code, &self.raft.no_space_message());
+        let shrinks = page_count < head.page_count();
+        if let Refuse(reason) = self.ask_gate(conn, Attempt::Commit { shrinks }) {
+            return self.reject_for(conn, name, reason);
         }
         if let Some(head) = self.leadership.head(name) {
             head.lock.charge_waiters(self.now);
@@ -823,8 +820,10 @@ impl Replica {
 
     /// Publishes a checked commit that fits into one log entry.
     pub(crate) fn publish_pages(&mut self, conn: &mut Conn, name: &Bytes, write_set: &WriteSet) {
-        if let Some(why) = self.fence_refusal(conn) {
-            return self.abort_page_commit(conn, name, why);
+        let pages = write_set.pages.len();
+        if let Refuse(reason) = self.ask_gate(conn, Attempt::Publish { pages }) {
+            let (code, message) = self.explain(reason);
+            return self.abort_page_commit(conn, name, code, &message);
         }
         let number = self.databases.next_version();
         let head = self.leadership.head(name);
@@ -834,9 +833,8 @@ impl Replica {
             head.publish(write_set, number).ok()
         });
         let Some(version) = published else {
-            return self.abort_page_commit(conn, name, &NOT_LOCKED);
+            return self.abort_page_commit(conn, name, NOT_LOCKED.code, NOT_LOCKED.message);
         };
-        let pages = write_set.pages.len();
         self.leadership
             .record_published(conn, name, pages, number, false);
         self.pages_published(conn, name, &version);
@@ -883,9 +881,15 @@ impl Replica {
     }
 
     /// Fails a commit that is in flight, but has not been published.
-    pub(crate) fn abort_page_commit(&mut self, conn: &mut Conn, name: &Bytes, why: &Refusal) {
+    pub(crate) fn abort_page_commit(
+        &mut self,
+        conn: &mut Conn,
+        name: &Bytes,
+        code: u64,
+        message: &str,
+    ) {
         self.unlock_pages(conn, name);
-        self.finish_refused(conn, why);
+        self.finish_failed(conn, code, message);
     }
 }
 

@@ -4,11 +4,12 @@
 //! The rule lasts until the restore has loaded all databases, and never applies again once the cluster has had data.
 
 use dq_vfs::{Error, Step};
-use dq_wire::{lease, restore};
+use dq_wire::catalog::{UNFINISHED_RESTORE, is_internal};
+use dq_wire::lease;
 
 use super::fence::open_leases;
-use crate::node::Replica;
 use crate::node::sessions::connection::Conn;
+use crate::node::{Replica, ruled_out};
 
 /// How long clients wait for a location that does not respond, in milliseconds. A client's own timeout is often 10 s.
 const WAIT_MS: u64 = 8_000;
@@ -23,6 +24,18 @@ pub enum BackupLocation {
     Unknown,
     /// Another cluster owns it. This is the message for a refused write.
     Foreign(String),
+}
+
+/// What the location means for one client and one database.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Location {
+    /// Nothing, as in any cluster that has data.
+    #[default]
+    Irrelevant,
+    /// The cluster is empty, and its location is still being read.
+    Unread,
+    /// The cluster is empty, another one owns its location, and the client is no restore.
+    Foreign,
 }
 
 /// The state of the rule on one node.
@@ -40,11 +53,19 @@ impl RestoreOnly {
             waits_until: None,
         }
     }
-}
 
-/// Leases and locks stay usable, since a restore and an instance that stands by need them.
-fn is_application_data(database: &[u8]) -> bool {
-    !database.starts_with(b".dq-")
+    /// Records that a client waits for the location.
+    pub(crate) fn limit_wait(&mut self, now: u64) {
+        self.waits_until.get_or_insert(now + WAIT_MS);
+    }
+
+    /// Returns the message for a refused write.
+    pub(crate) fn message(&self) -> String {
+        match &self.location {
+            BackupLocation::Foreign(message) => message.clone(),
+            _ => ruled_out("a write is refused only for a foreign location"),
+        }
+    }
 }
 
 impl Replica {
@@ -58,16 +79,20 @@ impl Replica {
         }
     }
 
-    /// Returns whether a request for this database has to wait until the location has been read.
-    pub(crate) fn awaits_backup_location(&mut self, database: &[u8]) -> bool {
-        let waits = self.restore_only.location == BackupLocation::Unknown
-            && self.is_serving()
-            && is_application_data(database)
-            && self.is_new();
-        if waits {
-            (self.restore_only.waits_until).get_or_insert(self.now + WAIT_MS);
+    /// Leases and locks stay usable, since a restore and an instance that stands by need them.
+    pub(crate) fn location_for(&mut self, conn: &Conn, database: &[u8]) -> Location {
+        match self.restore_only.location {
+            BackupLocation::NotForeign => Location::Irrelevant,
+            _ if is_internal(database) || !self.is_serving() => Location::Irrelevant,
+            BackupLocation::Unknown if self.is_new() => Location::Unread,
+            BackupLocation::Unknown => Location::Irrelevant,
+            BackupLocation::Foreign(_) if conn.is_restore => Location::Irrelevant,
+            BackupLocation::Foreign(_) if self.is_new() => Location::Foreign,
+            BackupLocation::Foreign(_) => {
+                self.restore_only = RestoreOnly::default();
+                Location::Irrelevant
+            }
         }
-        waits
     }
 
     pub(crate) fn end_wait_for_backup_location(&mut self) {
@@ -80,25 +105,10 @@ impl Replica {
         }
     }
 
-    /// Returns why this client must not get the write lock, if the cluster takes only a restore.
-    pub(crate) fn restore_only_refusal(&mut self, conn: &Conn) -> Option<String> {
-        let BackupLocation::Foreign(message) = &self.restore_only.location else {
-            return None;
-        };
-        if conn.is_restore || !is_application_data(&conn.session.as_ref()?.database) {
-            return None;
-        }
-        if !self.is_new() {
-            self.restore_only = RestoreOnly::default();
-            return None;
-        }
-        Some(message.clone())
-    }
-
     /// Returns whether the cluster is empty, or has only a part of a restore.
     fn is_new(&self) -> bool {
         let mut written = self.databases().filter(|(_, it)| !it.holds_nothing());
-        !written.any(|(name, _)| is_application_data(name))
+        !written.any(|(name, _)| !is_internal(name))
             || self.has_unfinished_restore().unwrap_or(false)
     }
 
@@ -108,7 +118,7 @@ impl Replica {
             return Ok(false);
         };
         let mut db = open_leases(&self.databases.vfs, &leases.committed)?;
-        let query = db.prepare(restore::UNFINISHED.as_bytes())?.stmt;
+        let query = db.prepare(UNFINISHED_RESTORE.as_bytes())?.stmt;
         Ok(query.expect("the text holds a statement").step()? == Step::Row)
     }
 }
