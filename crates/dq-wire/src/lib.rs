@@ -60,8 +60,8 @@
 #![warn(clippy::disallowed_methods, clippy::disallowed_types)]
 
 pub mod batch;
-#[cfg(feature = "cluster-yaml")]
 pub mod catalog;
+#[cfg(feature = "cluster-yaml")]
 pub mod cluster_yaml;
 pub mod codec;
 pub mod codes;

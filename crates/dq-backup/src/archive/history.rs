@@ -123,13 +123,24 @@ impl History {
     /// They may be a later owner's. A copy that never overwrites a file keeps the first owner's `dq-cluster`.
     pub fn check_is_latest(&self, end: Time) -> Result<()> {
         let (store, runs, lineage) = (&*self.store, &self.runs, &self.lineage);
-        let refuse = |what: String| -> Result<()> {
-            bail!(
-                "the owner of {store} has stored nothing after {end}, and another cluster has {what}. If that one has \
-                 replaced the owner, as after `recover` or --take-over, the file dq-cluster is outdated: delete it. \
-                 Otherwise, restore with --at {end}"
-            )
+        let why = if let Some(run) = lineage.successor(store, runs)? {
+            Some(format!(
+                "another cluster has stored changes in {store}/{} after it took over from the owner",
+                run.path()
+            ))
+        } else {
+            let first = lineage.possible_successor(store, &self.foreign, end)?;
+            first.map(|(first, _)| {
+                let first = first.name();
+                format!("the owner of {store} has stored nothing after {end}, and the backups from {first} on are not its own")
+            })
         };
+        if let Some(why) = why {
+            bail!(
+                "{why}. If those are the ones to restore, as after `recover`, --take-over or a new disk, the file dq-cluster is \
+                 outdated: delete it. Otherwise, restore with --at {end}"
+            );
+        }
         let highest =
             BTreeMap::from_iter(runs.foreign.iter().map(|it| (runs.tenures.get(it), *it)));
         let inherited = runs.own.iter().filter(|it| runs.last_of(**it) < LAST);
@@ -137,29 +148,10 @@ impl History {
         for (run, from) in highest.into_values().map(|it| (it, 0)).chain(continued) {
             let last = run.ticks(store, from..=LAST)?.pop();
             if let Some(time) = last.map(|it| it.position.time).filter(|it| *it > end) {
-                if lineage.is_continued_by(store, runs, run)? {
-                    return refuse(format!("stored changes up to {time}"));
-                }
                 log::warn!(
                     "skipping newer changes up to {time} in {store}/{}, which another cluster has stored",
                     run.path()
                 );
-            }
-        }
-        // A backup's name is rounded down.
-        let may_follow = |time: Time| {
-            end.since(time) < Duration::from_secs(1) && time.since(Time::now()) <= RETRY
-        };
-        let mut makers = BTreeSet::new();
-        for (first, origin) in self
-            .foreign
-            .iter()
-            .filter(|(_, it)| makers.insert(&it.owner))
-        {
-            if may_follow(first.time.into())
-                && lineage.may_be_replaced_by(store, runs, (*first, origin))?
-            {
-                return refuse(format!("made the backups from {} on", first.name()));
             }
         }
         Ok(())
@@ -354,6 +346,12 @@ impl History {
                 "no usable backup there has the changes after it: `dq-server list-backups {}` shows those \
                  that can be restored by name",
                 self.store
+            ),
+        };
+        let advice = match self.foreign[..] {
+            [] => advice,
+            _ => format!(
+                "{advice}; to restore from a foreign backup, append its name to the location"
             ),
         };
         Ok(match before.and_then(Period::defect) {

@@ -4,6 +4,7 @@
 //! The lineage is the owner's own and what it has inherited. Everything else is foreign.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -13,7 +14,9 @@ use super::runs::{LAST, Runs};
 use super::stored::Origin;
 use super::unrecorded::{self, Noted};
 use crate::format::entry::{Entry, State};
-use crate::format::position::Run;
+use crate::format::position::{Position, Run};
+use crate::format::time::Time;
+use crate::format::timing::RETRY;
 use crate::store::{SMALL, Store, in_parallel};
 use crate::unavailable::{Response, Unavailable};
 
@@ -24,12 +27,17 @@ const FILE: &str = "dq-lineage";
 #[derive(Serialize, Deserialize)]
 struct Inheritance {
     tenure: String,
-    /// The earlier tenures.
-    predecessors: BTreeSet<String>,
-    /// Each with its tenure, if that is known. Two sites can choose the same name.
-    backups: BTreeMap<String, Option<String>>,
+    predecessors: BTreeMap<String, End>,
     /// Each with the number of its last inherited tick. A writer at another site may go on with it.
     runs: BTreeMap<Run, u64>,
+}
+
+/// Where an earlier tenure leaves the lineage. An archive may have more of what lies before than the store had.
+#[derive(Clone, Serialize, Deserialize)]
+struct End {
+    /// The name of the newest backup.
+    backup: String,
+    tick: Option<Position>,
 }
 
 impl Inheritance {
@@ -62,16 +70,18 @@ impl Lineage {
             inheritance: Some(inheritance),
         };
         // A copy that never overwrites a file keeps the first owner's record, and earlier releases write none.
-        let mut complete = store.backups()?;
-        complete.retain(|it| it.state != State::Unfinished);
-        let newest = origins(store, complete.last().copied().as_slice())?;
-        if let [backup @ (entry, origin)] = &newest[..]
-            && last.is_foreign(backup) == Some(true)
-            && last.may_be_replaced_by(store, &Runs::list_all(store)?, (*entry, origin))?
-        {
-            return Ok(Lineage::default());
-        }
-        Ok(last)
+        let mut backups = origins(store, &store.backups()?)?;
+        let runs = last.runs_given(store, Some(&backups))?;
+        let foreign = Vec::from_iter(backups.extract_if(.., |it| last.is_foreign(it)));
+        let tick = runs.end(store)?.map(|(tick, _)| tick.time);
+        let end = tick.max(backups.last().map(|(entry, _)| entry.time.into()));
+        let successor = match (last.successor(store, &runs)?, end) {
+            (Some(run), _) => runs.tenures.get(&run).cloned(),
+            (None, Some(end)) => (last.possible_successor(store, &foreign, end)?)
+                .and_then(|(_, it)| it.owner.clone()),
+            (None, None) => return Ok(Lineage::default()),
+        };
+        successor.map_or(Ok(last), |it| Lineage::of(store, Some(it)))
     }
 
     pub(crate) fn of(store: &dyn Store, tenure: Option<String>) -> Response<Lineage> {
@@ -92,24 +102,26 @@ impl Lineage {
         let foreign = self.foreign_among(store, &backups)?;
         let runs = self.runs_given(store, Some(&backups))?;
         backups.retain(|(entry, _)| !foreign.contains(entry));
-        let tenures = (backups.iter().filter_map(|(_, it)| it.owner.as_ref()))
-            .chain(runs.own.iter().filter_map(|run| runs.tenures.get(run)))
-            .chain(self.predecessors())
-            .chain(&self.tenure);
-        let mut inherited = BTreeMap::from_iter(runs.own.iter().map(|&it| (it, runs.last_of(it))));
-        if self.tenure.as_deref() != Some(tenure)
-            && let Some((end, _)) = runs.end(store)?
-        {
-            inherited.insert(end.run, end.number);
+        // Under the same tenure, its writer may still be running.
+        let is_new = self.tenure.as_deref() != Some(tenure);
+        let end = End {
+            backup: backups.last().map_or_default(|(entry, _)| entry.name()),
+            tick: runs.end(store)?.map(|(tick, _)| tick).filter(|_| is_new),
+        };
+        let mut predecessors =
+            (self.inheritance.as_ref()).map_or_default(|it| it.predecessors.clone());
+        let found = (backups.iter().filter_map(|(_, it)| it.owner.as_ref()))
+            .chain(runs.own.iter().filter_map(|run| runs.tenures.get(run)));
+        for earlier in found.chain(&self.tenure).filter(|it| *it != tenure) {
+            predecessors.entry(earlier.clone()).or_insert(end.clone());
         }
+        let inherited = runs.own.iter().map(|&it| (it, runs.last_of(it)));
         let inheritance = Inheritance {
             tenure: tenure.to_owned(),
-            predecessors: tenures.filter(|it| *it != tenure).cloned().collect(),
-            backups: backups
-                .iter()
-                .map(|(entry, it)| (entry.name(), it.owner.clone()))
+            predecessors,
+            runs: inherited
+                .chain(end.tick.map(|it| (it.run, it.number)))
                 .collect(),
-            runs: inherited,
         };
         let text = serde_json::to_string_pretty(&inheritance);
         let text = text.map_err(|error| Unavailable(error.to_string()))?;
@@ -117,7 +129,9 @@ impl Lineage {
     }
 
     fn predecessors(&self) -> impl Iterator<Item = &String> {
-        self.inheritance.iter().flat_map(|it| &it.predecessors)
+        self.inheritance
+            .iter()
+            .flat_map(|it| it.predecessors.keys())
     }
 
     /// Returns the path and the content of the record of a new run.
@@ -128,50 +142,56 @@ impl Lineage {
         Some((run.path_of_record(tenure), content.into()))
     }
 
-    /// Returns whether this run's record names the owner as a predecessor. `dq-cluster` is then outdated, or another site's.
-    pub(super) fn is_continued_by(
-        &self,
-        store: &dyn Store,
-        runs: &Runs,
-        run: Run,
-    ) -> Response<bool> {
-        let Some((own, other)) = self.tenure.as_ref().zip(runs.tenures.get(&run)) else {
-            return Ok(false);
-        };
-        let record = store
-            .get(&run.path_of_record(other), SMALL)?
-            .unwrap_or_default();
-        Ok(own != other && String::from_utf8_lossy(&record).lines().any(|it| it == own))
-    }
-
-    /// Returns whether the maker of a foreign backup may have taken the store over from the owner.
-    pub(super) fn may_be_replaced_by(
-        &self,
-        store: &dyn Store,
-        runs: &Runs,
-        (entry, origin): (Entry, &Origin),
-    ) -> Response<bool> {
-        let is_maker = |tenure: &String| Some(tenure) == origin.owner.as_ref();
-        match runs.tenures.iter().rfind(|(_, tenure)| is_maker(tenure)) {
-            Some((&run, _)) => self.is_continued_by(store, runs, run),
-            None => {
-                Ok(!self.predecessors().any(is_maker) && !Noted::read(store)?.has_backup(&entry))
+    /// Returns the highest foreign run whose record names the owner as a predecessor. `dq-cluster` is then outdated, or another site's.
+    pub(super) fn successor(&self, store: &dyn Store, runs: &Runs) -> Response<Option<Run>> {
+        let mut seen = BTreeSet::from_iter(self.predecessors().chain(&self.tenure));
+        for (run, tenure) in runs.tenures.iter().rev().filter(|(_, it)| seen.insert(*it)) {
+            let record = store
+                .get(&run.path_of_record(tenure), SMALL)?
+                .unwrap_or_default();
+            let is_owner = |line: &str| Some(line) == self.tenure.as_deref();
+            if String::from_utf8_lossy(&record).lines().any(is_owner) {
+                return Ok(Some(*run));
             }
         }
+        Ok(None)
     }
 
-    /// Returns whether a backup is foreign, if the records say so. One that names no tenure never is.
-    fn is_foreign(&self, (entry, origin): &(Entry, Origin)) -> Option<bool> {
-        let inheritance = self.inheritance.as_ref()?;
-        let inherited = inheritance.backups.get(&entry.name());
-        let is_inherited = inherited.is_some_and(|it| it.is_none() || *it == origin.owner);
-        Some(
-            !is_inherited
-                && origin
-                    .owner
-                    .as_ref()
-                    .is_some_and(|it| *it != inheritance.tenure),
-        )
+    /// Returns the first backup of the last foreign tenure that has begun after the owner's last state, at `end`. A successor records
+    /// no predecessor if it has an earlier release, or has begun on an empty disk.
+    pub(super) fn possible_successor<'b>(
+        &self,
+        store: &dyn Store,
+        foreign: &'b [(Entry, Origin)],
+        end: Time,
+    ) -> Response<Option<&'b (Entry, Origin)>> {
+        // A backup's name is rounded down.
+        let follows = |time: Time| {
+            end.since(time) < Duration::from_secs(1) && time.since(Time::now()) <= RETRY
+        };
+        let mut seen = BTreeSet::from_iter(self.predecessors().map(Some));
+        let firsts = foreign
+            .iter()
+            .filter(|(_, it)| seen.insert(it.owner.as_ref()));
+        let later = Vec::from_iter(firsts.filter(|(entry, _)| follows(entry.time.into())));
+        if later.is_empty() {
+            return Ok(None);
+        }
+        let noted = Noted::read(store)?;
+        Ok(later
+            .into_iter()
+            .rfind(|(entry, _)| !noted.has_backup(entry)))
+    }
+
+    /// Returns where a predecessor leaves the lineage.
+    fn end_of(&self, tenure: &str) -> Option<&End> {
+        self.inheritance.as_ref()?.predecessors.get(tenure)
+    }
+
+    /// Returns whether a backup is foreign by the records. One that names no tenure never is.
+    fn is_foreign(&self, (entry, origin): &(Entry, Origin)) -> bool {
+        let maker = (origin.owner.as_ref()).filter(|it| Some(*it) != self.tenure.as_ref());
+        maker.is_some_and(|it| self.end_of(it).is_none_or(|end| entry.name() > end.backup))
     }
 
     /// Returns the foreign ones among these backups, which are in the order of their names.
@@ -183,9 +203,7 @@ impl Lineage {
         if !self.is_recorded() {
             return unrecorded::foreign_backups(store, self.tenure.as_ref(), backups);
         }
-        let foreign = backups
-            .iter()
-            .filter(|it| self.is_foreign(it) == Some(true));
+        let foreign = backups.iter().filter(|it| self.is_foreign(it));
         Ok(foreign.map(|(entry, _)| *entry).collect())
     }
 
@@ -223,14 +241,11 @@ impl Lineage {
         let first_own = runs.own.iter().find(is_own).copied();
         let (mut foreign, mut unknown) = (BTreeSet::new(), BTreeSet::new());
         for &run in runs.own.iter().filter(|run| !is_own(run)) {
-            let is_of_another = runs.tenures.contains_key(&run);
-            match &self.inheritance {
-                Some(inheritance) if inheritance.runs.contains_key(&run) => false,
-                Some(_) if is_of_another => foreign.insert(run),
+            match (&self.inheritance, runs.tenures.get(&run)) {
+                (Some(inheritance), _) if inheritance.runs.contains_key(&run) => false,
+                (Some(_), Some(tenure)) => !self.has_run(run, tenure) && foreign.insert(run),
                 // A tenure's first run is higher than all that it inherits.
-                None if is_of_another && first_own.is_some_and(|it| it < run) => {
-                    foreign.insert(run)
-                }
+                (None, Some(_)) if first_own.is_some_and(|it| it < run) => foreign.insert(run),
                 _ => unknown.insert(run),
             };
         }
@@ -244,7 +259,9 @@ impl Lineage {
             foreign.extend(suspects.intersection(&unknown));
         }
         runs.foreign = runs.own.extract_if(.., |it| foreign.contains(it)).collect();
-        for (&run, &last) in self.inheritance.iter().flat_map(|it| &it.runs) {
+        let ends = self.predecessors().filter_map(|it| self.end_of(it)?.tick);
+        let listed = self.inheritance.iter().flat_map(|it| it.runs.clone());
+        for (run, last) in ends.map(|it| (it.run, it.number)).chain(listed) {
             // A writer of an earlier release may have continued it from a later tick.
             let children = runs
                 .own
@@ -259,7 +276,8 @@ impl Lineage {
     /// Returns whether a run is the owner's or an inherited one, given the tenure in its record.
     pub(crate) fn has_run(&self, run: Run, tenure: &String) -> bool {
         let is_inherited = (self.inheritance.iter()).any(|it| it.runs.contains_key(&run));
-        is_inherited || Some(tenure) == self.tenure.as_ref()
+        let end = self.end_of(tenure).and_then(|it| it.tick);
+        is_inherited || end.is_some_and(|it| run <= it.run) || Some(tenure) == self.tenure.as_ref()
     }
 }
 

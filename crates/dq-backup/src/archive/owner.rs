@@ -67,14 +67,21 @@ impl Owner {
     }
 
     pub(crate) fn read(store: &dyn Store) -> Response<Option<Owner>> {
-        let content = store.get(CLUSTER_FILE, SMALL)?;
-        let decoded = content.map(|it| Owner::decode(&String::from_utf8_lossy(&it)));
-        decoded.transpose().map_err(|line| {
-            Unavailable(format!(
+        Owner::read_if_valid(store)?
+            .transpose()
+            .map_err(Unavailable)
+    }
+
+    /// Like [`Owner::read`], but tells an invalid file from an outage.
+    pub(crate) fn read_if_valid(store: &dyn Store) -> Response<Option<Result<Owner, String>>> {
+        let explain = |line| {
+            format!(
                 "line {line} of {store}/{CLUSTER_FILE} is invalid: correct it, or delete the file, so that the next \
                  cluster that backs up there becomes the owner"
-            ))
-        })
+            )
+        };
+        let content = store.get(CLUSTER_FILE, SMALL)?;
+        Ok(content.map(|it| Owner::decode(&String::from_utf8_lossy(&it)).map_err(explain)))
     }
 
     pub(crate) fn write(&self, store: &dyn Store) -> Response<()> {

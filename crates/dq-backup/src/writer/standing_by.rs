@@ -74,8 +74,11 @@ impl Duties {
         let interval = store.local().map_or(BUCKET_INTERVAL, |_| SECOND);
         let mut reported = BackupLocation::Unknown;
         loop {
-            let location = match Owner::read(store) {
-                Ok(Some(owner)) => self.compare_with(&owner),
+            let location = match Owner::read_if_valid(store) {
+                Ok(Some(Ok(owner))) => self.compare_with(&owner),
+                Ok(Some(Err(why))) => Some(BackupLocation::Foreign(format!(
+                    "this new cluster takes only a restore, because its backup location may belong to another: {why}"
+                ))),
                 // An outage does not undo what has been read.
                 Err(_) if reported != BackupLocation::Unknown => Some(reported.clone()),
                 Ok(None) | Err(_) => Some(BackupLocation::NotForeign),

@@ -164,6 +164,13 @@ fn empty_cluster_may_write_unless_it_has_read_another_owner() {
     wait_for(TIMEOUT, "a write", || create().is_ok());
     wait_for_rows(&location, 0);
 
+    fs::write(&marker, "-\nkeep=a week\n").expect("written");
+    let refused = testutil::fails_with(
+        READONLY,
+        pool([&node(&location, "off")], "app").execute(CREATE, ()),
+    );
+    assert_contains!(refused.to_string(), "line 2 of");
+
     // A cluster that has data goes on.
     fs::write(&marker, owner).expect("written");
     let mut with_data = deliberate;

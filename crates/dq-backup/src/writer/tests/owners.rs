@@ -82,6 +82,7 @@ fn mix_owners(seed: u64) {
     let (mut owner, mut others) = (Site::new(World::new(seed << 8)), Vec::<Site>::new());
     // The ticks that the owners have stored here.
     let mut line = BTreeSet::<Position>::new();
+    let mut has_stranger = false;
     for step in 1..=14 {
         let (cluster, action) = (seed << 8 | step, rng.below(8_u32));
         println!("step {step}: action {action}");
@@ -100,7 +101,10 @@ fn mix_owners(seed: u64) {
                 claim_for(&*link, link.owner().expect("known")).expect("taken over");
                 others.push(std::mem::replace(&mut owner, restored));
             }
-            2 => others.push(Site::new(World::new(cluster))),
+            2 => {
+                others.push(Site::new(World::new(cluster)));
+                has_stranger = true;
+            }
             // An old image of the owner boots.
             3 => {
                 let image = owner.copy(owner.world.cluster.0[1], 1);
@@ -120,10 +124,19 @@ fn mix_owners(seed: u64) {
             }
         }
 
-        owner.restore_latest().expect("restored");
-        let marker = lock(&owner.world.objects).remove("dq-cluster");
-        owner.restore_latest().expect("restored after a handover");
-        lock(&owner.world.objects).insert("dq-cluster".to_owned(), marker.expect("it is there"));
+        match owner.restore_latest() {
+            Ok(()) => {
+                let marker = lock(&owner.world.objects).remove("dq-cluster");
+                owner.restore_latest().expect("restored after a handover");
+                lock(&owner.world.objects)
+                    .insert("dq-cluster".to_owned(), marker.expect("it is there"));
+            }
+            // An unrelated cluster that has only just begun may be this one's successor on a new disk.
+            Err(error) => assert!(
+                has_stranger && error.to_string().contains("are not its own"),
+                "{error}"
+            ),
+        }
         let history = owner.history();
         for tick in owner.ticks() {
             let state = history.at(tick.time).ok();
@@ -153,6 +166,8 @@ fn first_and_second() -> (Site, Site) {
 #[test]
 fn copy_that_keeps_the_first_owners_files_is_refused_until_it_is_handed_over() {
     let (first, second) = first_and_second();
+    // The first site goes on, so that the times do not show which is the owner.
+    first.writer.work(&first.world).expect("backed up");
     first.mirror(&second);
     let error = first.restore_latest().expect_err("outdated");
     dq_blackbox::assert_contains!(
@@ -163,6 +178,40 @@ fn copy_that_keeps_the_first_owners_files_is_refused_until_it_is_handed_over() {
     lock(&first.world.objects).remove("dq-cluster");
     *lock(&second.world.objects) = lock(&first.world.objects).clone();
     second.restore_latest().expect("restored");
+}
+
+#[test]
+fn copy_of_a_store_whose_disk_was_replaced_is_refused_until_it_is_handed_over() {
+    let site = Site::new(World::new(1));
+    site.writer.work(&site.world).expect("backed up");
+    let copy = site.copy(1, 1);
+    lock(&site.world.objects).clear();
+    // The names of backups have whole seconds.
+    std::thread::sleep(Duration::from_secs(1));
+    site.world.writer().work(&site.world).expect("backed up");
+    copy.mirror(&site);
+    *lock(&site.world.objects) = lock(&copy.world.objects).clone();
+    let error = site.restore_latest().expect_err("outdated");
+    dq_blackbox::assert_contains!(error.to_string(), "dq-cluster is outdated");
+    lock(&site.world.objects).remove("dq-cluster");
+    site.restore_latest().expect("restored");
+}
+
+#[test]
+fn archive_reaches_what_had_expired_before_a_handover() {
+    let first = Site::new(World::new(1));
+    first.writer.work(&first.world).expect("backed up");
+    let (archive, early) = (first.copy(1, 1), *first.ticks().last().expect("a tick"));
+    for _ in 0..4 {
+        let writer = first.world.writer_with(ALWAYS, healthy());
+        writer.work(&first.world).expect("backed up");
+    }
+    assert!(!first.ticks().contains(&early));
+    let second = first.copy(2, first.log_length());
+    lock(&second.world.objects).remove("dq-cluster");
+    second.writer.work(&second.world).expect("backed up");
+    second.mirror(&archive);
+    assert_eq!(second.history().at(early.time).expect("covered"), early);
 }
 
 #[test]
