@@ -128,6 +128,8 @@ fn migrations_neither_lose_children_nor_skip_cascades(kind: Kind) {
     let delete = "DELETE FROM team;";
     let trigger =
         "CREATE TABLE log (a); CREATE TRIGGER t AFTER INSERT ON log BEGIN DELETE FROM team; END;";
+    // A drop is unclear only where it cascades.
+    let kept = (kind == Kind::Dq).then_some(2);
     let cases = [
         (format!("{cache} {delete}"), Some(0)),
         (
@@ -159,15 +161,14 @@ fn migrations_neither_lose_children_nor_skip_cascades(kind: Kind) {
             format!("{copy} {swap} {trigger} INSERT INTO log VALUES (1)"),
             None,
         ),
-        (format!("{reset} INSERT INTO team VALUES (1)"), None),
-        (format!("{copy} DROP TABLE team"), None),
+        (format!("{reset} INSERT INTO team VALUES (1)"), kept),
         // The copy is an archive, or is of a column with the table's name.
-        (format!("{copy} {reset} INSERT INTO team VALUES (1)"), None),
+        (format!("{copy} {reset} INSERT INTO team VALUES (1)"), kept),
         (
             format!(
                 "CREATE TABLE sizes AS SELECT team, count(*) FROM player; {reset} INSERT INTO team VALUES (1)"
             ),
-            None,
+            kept,
         ),
         (
             format!(
@@ -184,16 +185,7 @@ fn migrations_neither_lose_children_nor_skip_cascades(kind: Kind) {
             format!(
                 "CREATE TABLE new (id INTEGER PRIMARY KEY, name); INSERT INTO new SELECT 1, 'team'; {swap}"
             ),
-            None,
-        ),
-        (
-            "UPDATE player SET name = team.name FROM team WHERE id = player.team; DROP TABLE team"
-                .to_owned(),
-            None,
-        ),
-        (
-            "CREATE VIEW teams AS SELECT * FROM team; CREATE TABLE club AS SELECT * FROM teams; DROP TABLE team".to_owned(),
-            None,
+            kept,
         ),
         (format!("{delete} DROP TABLE team"), Some(0)),
         (
@@ -238,6 +230,22 @@ fn migrations_neither_lose_children_nor_skip_cascades(kind: Kind) {
         let left = pool.number("SELECT count(*) FROM player");
         assert_eq!(left, players.unwrap_or(2), "{sql}");
     }
+    let archives = [
+        copy,
+        "UPDATE player SET name = team.name FROM team WHERE id = player.team;",
+        "CREATE VIEW teams AS SELECT * FROM team; CREATE TABLE club AS SELECT * FROM teams;",
+    ];
+    for (number, archive) in archives.into_iter().enumerate() {
+        let pool = teams(&server, &format!("archive{number}"));
+        let error = pool.migrate(&[migration("1", &format!("{archive} DROP TABLE team"))]);
+        let remedy = if kind == Kind::C {
+            "`PRAGMA foreign_keys = OFF;`"
+        } else {
+            "DELETE FROM team"
+        };
+        dq_blackbox::assert_contains!(error.expect_err("refused").to_string(), remedy);
+        assert_eq!(pool.number("SELECT count(*) FROM player"), 2);
+    }
     let pool = teams(&server, "dropped");
     let result = pool.migrate(&[migration("1", "DROP TABLE team")]);
     let left = pool.number("SELECT count(*) FROM player");
@@ -280,6 +288,19 @@ fn rename_first_rebuild_is_rejected_without_child_rows() {
     ];
     assert_eq!(pool.migrate(&history).expect("migrated"), 3);
     pool.run("INSERT INTO player VALUES ('a', 1)");
+}
+
+#[test]
+fn edited_migration_is_accepted_with_the_statement_in_the_error() {
+    let server = testutil::single(&[]);
+    let pool = pool([&server], "app");
+    let [old, new] =
+        ["a", "a /* edited */"].map(|it| [migration("it's", &format!("CREATE TABLE t ({it})"))]);
+    pool.migrate(&old).expect("migrated");
+    let error = pool.migrate(&new).expect_err("changed").to_string();
+    pool.run(&error[error.find("UPDATE").expect("a statement")..]);
+    assert_eq!(pool.migrate(&new).expect("accepted"), 0);
+    pool.migrate(&old).expect_err("the new text is recorded");
 }
 
 #[test]

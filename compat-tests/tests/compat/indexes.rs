@@ -15,10 +15,13 @@ fn checks(server: &Server) -> usize {
     server.log().matches("checking its indexes").count()
 }
 
+fn options() -> Options {
+    Options::default().with(&["--snapshot-threshold=8", "--snapshot-trailing=8"])
+}
+
 /// Returns a C leader and a dq follower, with two databases that only C dqlite has written.
 fn mixed() -> Vec<Server> {
-    let options = Options::default().with(&["--snapshot-threshold=8"]);
-    let servers = voters(&[Kind::C, Kind::Dq], &options);
+    let servers = voters(&[Kind::C, Kind::Dq], &options());
     for database in ["first", "second"] {
         pool(&servers, database).run(PRICES);
     }
@@ -64,14 +67,25 @@ fn follower_remembers_them_across_its_own_snapshot() {
 }
 
 #[test]
-fn node_without_that_memory_suspects_them_beside_a_c_member() {
+fn node_without_that_memory_finds_them_in_the_headers() {
     needs!(Kind::C);
     let mut servers = mixed_with_snapshot();
-    // This leaves it like a node that has joined with a snapshot of dq.
-    std::fs::remove_file(servers[1].data_dir().join("dq-written-by-c")).expect("it is there");
     servers[1].start_again().expect("it starts");
     lead(&servers, 2);
-    pool(&servers, "first").check_integrity();
+    // It joins with a snapshot of dq, which does not say who has written what.
+    let busy = pool(&servers, "busy");
+    for _ in 0..40 {
+        busy.run("INSERT INTO t VALUES (1)");
+    }
+    servers.push(start(Kind::Dq, options().id(3)));
+    add_voters(&cluster(&servers[..2]), &servers[2..]);
+    // A C leader in between writes a row, and leaves the header as it is.
+    lead(&servers, 1);
+    pool(&servers, "second").run("UPDATE price SET x = 1.005 WHERE rowid = 1");
+    lead(&servers, 3);
+    for database in ["first", "second"] {
+        pool(&servers, database).check_integrity();
+    }
 }
 
 #[test]
@@ -149,6 +163,8 @@ fn restore_computes_them_again_after_a_backup_during_the_migration() {
     lead(&servers, 2);
     let server = servers[1].address().to_owned();
     command(&["backup", "--server", &server, "online"]).succeeds();
+    let proxy = Server::start_proxy(&servers, Options::default()).expect("it starts");
+    command(&["backup", "--server", proxy.address(), "proxied"]).succeeds();
     let location = Location::directory(&dir.path().join("followed"));
     let follower = Follower::start(&location, &server, "1s", &[]);
     wait_for(TIMEOUT, "a full backup", || {
@@ -163,6 +179,7 @@ fn restore_computes_them_again_after_a_backup_during_the_migration() {
         .succeeds();
     for backup in [
         &["online"][..],
+        &["proxied"],
         &["offline"],
         &["copied"],
         &["followed", "--latest"],

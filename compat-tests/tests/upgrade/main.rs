@@ -18,6 +18,7 @@
 mod checks;
 mod closing;
 mod deployment;
+mod indexes;
 mod load;
 
 use std::thread;

@@ -27,6 +27,9 @@ const ATTEMPTS: u32 = 300;
 /// The longest wait for the write lock. Another process's migration can take far longer than a normal transaction.
 const LOCKED_MAX: Duration = Duration::from_secs(300);
 
+/// Stands in place of a checksum until the next run records that of its own text.
+const ANY_TEXT: &str = "accept";
+
 /// A named SQL script that is applied to a database exactly once; see [`Pool::migrate`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Migration {
@@ -39,7 +42,7 @@ pub struct Migration {
     /// none in either case, except on C dqlite. To delete the referring rows too, run `DELETE FROM` on the table first.
     ///
     /// Without that PRAGMA, foreign keys stay on unless the migration rebuilds a referenced table, that is, drops it
-    /// and gives its name to a copy of its rows. If such a migration might also rely on a foreign key action, or it is
+    /// and gives its name to a copy of its rows. If such a migration might also rely on a foreign key action, or on C dqlite it is
     /// unclear whether a `DROP TABLE` is meant to cascade, the migration is rejected before it runs and the error tells
     /// you which line to add. Adding it as the first line does not count as modifying an applied migration.
     ///
@@ -118,7 +121,8 @@ impl Migration {
             let words: Vec<String> = words(first).collect();
             words.len() == 5 && words[..2] == ["pragma", "foreign_keys"]
         });
-        self.checksum() == applied || rest.is_some_and(|(_, rest)| checksum(rest) == applied)
+        [&self.checksum(), ANY_TEXT].contains(&applied)
+            || rest.is_some_and(|(_, rest)| checksum(rest) == applied)
     }
 }
 
@@ -213,8 +217,9 @@ impl fmt::Display for MigrateError {
         match self {
             MigrateError::Changed { name } => write!(
                 f,
-                "migration {name} has changed since it was applied: restore its text, and make the \
-                 change in a new migration"
+                "migration {name} has changed since it was applied: restore its text, and make the change in a new migration. \
+                 If the new text has the same result, accept it with: UPDATE dq_migration SET checksum = '{ANY_TEXT}' WHERE name = '{}'",
+                name.replace('\'', "''")
             ),
             MigrateError::OutOfOrder { name, applied } => write!(
                 f,
@@ -265,6 +270,16 @@ impl Pool {
         let applied = applied.map_err(MigrateError::Unreadable)?;
         // Usually there is nothing to do, and no need to wait for the write lock.
         let first = migrations.len() - pending(migrations, &applied)?.len();
+        for migration in &migrations[..first] {
+            if (applied.iter())
+                .any(|(name, checksum)| checksum == ANY_TEXT && *name == migration.name)
+            {
+                let sql = "UPDATE dq_migration SET checksum = ? WHERE name = ? AND checksum = ?";
+                let values = (migration.checksum(), &migration.name, ANY_TEXT);
+                self.execute(sql, values)
+                    .map_err(MigrateError::Unreadable)?;
+            }
+        }
         let mut count = 0;
         for migration in &migrations[first..] {
             count += usize::from(self.apply(migrations, migration)?);

@@ -88,7 +88,9 @@ pub struct Settings {
     pub backup_location: BackupLocation,
     /// The I/O layer can check a database's indexes.
     pub checks_indexes: bool,
-    /// The versions of SQLite that this node has run with before.
+    /// The version of the node's SQLite.
+    pub sqlite_version: u32,
+    /// The versions that this node has run with before.
     pub sqlite_versions: Vec<u32>,
     /// Send NULL in columns declared BOOLEAN, DATE, DATETIME or TIMESTAMP as NULL, not as false or an
     /// empty date, even to clients that name a VFS.
@@ -120,6 +122,12 @@ pub(crate) fn wants_checkpoint(above: u64, has_checkpoint: bool, bytes: u64) -> 
     bytes > if has_checkpoint { above / 2 } else { above }
 }
 
+/// Returns how many bytes the log has allocated in advance.
+fn preallocated() -> u64 {
+    let log = WriterOptions::default();
+    log.segment_size * log.prepared_count as u64
+}
+
 impl Settings {
     /// Returns the size of the largest request body that fits into the clients' memory.
     pub(crate) fn request_bytes_max(&self) -> u64 {
@@ -141,11 +149,14 @@ impl Settings {
 
     /// Returns the size of the largest append that fits on a disk that is not full yet, if that is known.
     pub(crate) fn append_max(&self) -> Option<u64> {
-        let log = WriterOptions::default();
-        let preallocated = log.segment_size * log.prepared_count as u64;
         let copies = if self.spills_pages { 2 } else { 1 };
         // Not their sum: after a bulk write, the segments are preallocated anew from the free space.
-        Some((self.disk_free()? / copies).max(preallocated))
+        Some((self.disk_free()? / copies).max(preallocated()))
+    }
+
+    /// Returns whether a commit of this many pages depends on the free space, and that is measured.
+    pub(crate) fn needs_measurement(&self, pages: usize) -> bool {
+        (pages * dq_vfs::PAGE_SIZE) as u64 > preallocated() && self.disk_free().is_some()
     }
 
     /// Returns the defaults, which are C dqlite's where it has the setting.
@@ -181,6 +192,7 @@ impl Settings {
             bootstraps_alone: false,
             backup_location: BackupLocation::NotForeign,
             checks_indexes: false,
+            sqlite_version: dq_vfs::sqlite_version(),
             sqlite_versions: Vec::new(),
             null_in_typed_columns: true,
             follows_c_dqlite: false,

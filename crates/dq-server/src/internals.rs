@@ -60,6 +60,7 @@ pub mod repair {
 pub mod node {
     pub use crate::node::databases::{self, apply};
     pub use crate::node::gate;
+    pub use crate::node::leader::indexes::{IndexCheck, Progress};
     pub use crate::node::raft::codec;
     pub use crate::node::request::fence::Lease;
     pub use crate::node::request::read_confirmation;

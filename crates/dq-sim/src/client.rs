@@ -81,6 +81,8 @@ pub(crate) struct Shared {
     /// The clients' operation histories, by database.
     pub(crate) histories: BTreeMap<&'static str, History>,
     pub(crate) formed: bool,
+    /// The backup location is another cluster's, and the administrator has yet to begin its restore.
+    pub(crate) awaits_restore: bool,
     /// All nodes are voters again.
     pub(crate) restored: bool,
     /// The final reads are complete.

@@ -20,7 +20,7 @@ use dq_server::internals::node::read_confirmation::NoReadIndex;
 use dq_server::internals::node::{self, Input};
 use dq_server::internals::plan::LocalNode;
 use dq_server::internals::reconnect::Outbound;
-use dq_server::internals::{Boot, Damage, Loaded, Settings, Symptom};
+use dq_server::internals::{BackupLocation, Boot, Damage, Loaded, Settings, Symptom};
 use dq_server::{RoleTargets, StartError};
 use dq_vfs::Vfs;
 use dq_wire::disk::names::SnapshotName;
@@ -77,6 +77,10 @@ pub(crate) struct Process {
     /// In-process reads.
     pub(crate) readers: Readers,
     pub(crate) next_conn: u64,
+    /// The version of its SQLite.
+    pub(crate) sqlite_version: u32,
+    /// The last term in which it has finished a check of indexes.
+    pub(crate) checked_in: u64,
     /// Term and vote on disk.
     hard_state: (u64, u64),
     /// The highest entry that was stored in each term. It may have been replaced since.
@@ -175,6 +179,13 @@ impl StartArgs<'_> {
         if plan.checkpoints {
             settings.checkpoint_above = 0;
         }
+        if plan.checks_indexes {
+            settings.checks_indexes = true;
+            settings.sqlite_version += (self.now / 1000 % 2) as u32;
+        }
+        if plan.has_foreign_location {
+            settings.backup_location = BackupLocation::Unknown;
+        }
         // Plans with a short log are meant to send snapshots.
         settings.log_awaits_absent = plan.snapshot_trailing >= 500;
         settings
@@ -263,7 +274,7 @@ impl Process {
         let hard_state = loaded.hard_state;
         let stored = BTreeMap::from([(hard_state.0, loaded.writer.last_index())]);
         let settings = command.settings();
-        let fresh = command.fresh;
+        let (fresh, sqlite_version) = (command.fresh, settings.sqlite_version);
         let page_file = plan
             .checkpoints
             .then(|| SimPageFile::new(command.seed ^ command.now));
@@ -286,6 +297,8 @@ impl Process {
             watches_space: false,
             readers: Readers::default(),
             next_conn: 2,
+            sqlite_version,
+            checked_in: 0,
             hard_state,
             stored,
         })

@@ -115,6 +115,12 @@ pub struct Plan {
     pub transaction_clients: usize,
     /// Number of clients that keep asking for a token that others have seen. Each comes with an impatient writer.
     pub polling_clients: usize,
+    /// Number of clients that open and repeat as go-dqlite does. No fault may come between a crash and their repeats.
+    pub go_clients: usize,
+    /// Nodes check indexes, and each start may bring another version of SQLite.
+    pub checks_indexes: bool,
+    /// The backup location belongs to another cluster, so this one takes only a restore at first.
+    pub has_foreign_location: bool,
     /// Run in-process reads on the nodes.
     pub program_reads: bool,
     /// Check after every step that the holders of leases have all committed entries. Operators can break that.
@@ -299,6 +305,9 @@ impl Plan {
             receipt_clients: 0,
             transaction_clients: 0,
             polling_clients: 0,
+            go_clients: 0,
+            checks_indexes: false,
+            has_foreign_location: false,
             program_reads,
             checks_read_leases: false,
             without_read_leases: 0,
@@ -461,6 +470,31 @@ impl Plan {
         (self.mode, self.think) = (ReadMode::Lease, 10 * MS);
         (self.snapshot_threshold, self.snapshot_trailing) = (100, 500);
         (self.chaos, self.fault_interval) = (2000 * MS, 200 * MS);
+    }
+
+    /// Returns the plan of a seed, with the index check and another cluster's backup location.
+    pub fn with_guards(rng: &mut Rng) -> Plan {
+        Plan {
+            checks_indexes: true,
+            has_foreign_location: true,
+            ..Plan::new(rng)
+        }
+    }
+
+    /// Kills the leader once, among clients that repeat a write whose response they have lost.
+    pub fn stress_repeats(&mut self) {
+        (
+            self.go_clients,
+            self.clients,
+            self.page_clients,
+            self.loyal,
+            self.pipelines,
+        ) = (12, 0, 0, 0, 0);
+        (self.think, self.bursts) = (10 * MS, (MS, MS));
+        (self.snapshot_threshold, self.snapshot_trailing) = (1024, 1024);
+        (self.faults, self.first_fault, self.fault_interval) =
+            (vec![Fault::Kill], 300 * MS, 3600 * SECOND);
+        self.chaos = 1000 * MS;
     }
 
     /// Lets clients poll leaders that are cut off, and that take longer to step down than the others take to replace them.

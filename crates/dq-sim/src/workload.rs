@@ -1,6 +1,7 @@
 //! The workloads. Each one is an async function that drives a client for the whole run.
 
 pub(crate) mod admin;
+pub(crate) mod guards;
 pub(crate) mod interrupts;
 pub(crate) mod pages;
 pub(crate) mod pipeline;

@@ -15,7 +15,7 @@
 //! with codes that leave it open for the application's ROLLBACK.
 
 use dq_client::internals::pages::Content;
-use dq_wire::sqlite_header;
+use dq_wire::sqlite_header::{self, IndexedBy};
 use dq_wire::wal::Location;
 
 use crate::first_page::{self, SchemaCookie};
@@ -511,6 +511,12 @@ impl Database {
         match &mut first {
             Some(page) => self.cookie.store(page),
             None if base.page_count == 0 => first = Some(first_page::empty()),
+            // SQLite writes the header only if the size or the schema changes.
+            None if std::mem::take(&mut self.cookie.lacks_mark) => {
+                let page = first.insert(ZEROS);
+                self.source.read(1, page)?;
+                IndexedBy::Application.store(page);
+            }
             None => {}
         }
         pages.extend(first.as_ref().map(|page| (1, Content::Memory(page))));

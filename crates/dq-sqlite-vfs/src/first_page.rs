@@ -1,6 +1,6 @@
 //! Page 1: its content in an empty database, and its schema cookie.
 
-use dq_wire::sqlite_header::{self, PREFIX, SCHEMA_COOKIE};
+use dq_wire::sqlite_header::{self, IndexedBy, PREFIX, SCHEMA_COOKIE, SQLITE_VERSION};
 
 use crate::PAGE_SIZE;
 
@@ -25,6 +25,8 @@ pub(crate) struct SchemaCookie {
     /// The latest cookie that SQLite has read or committed.
     shown: Option<u32>,
     is_suspect: bool,
+    /// The header that was read last does not say that an application computes the indexes.
+    pub(crate) lacks_mark: bool,
 }
 
 impl SchemaCookie {
@@ -35,6 +37,7 @@ impl SchemaCookie {
 
     /// Turns a stored page 1 into the one that SQLite sees.
     pub(crate) fn show(&mut self, page: &mut [u8; PAGE_SIZE]) {
+        self.lacks_mark = page[SQLITE_VERSION..][..4] != [0; 4];
         let stored = cookie(page);
         if std::mem::take(&mut self.is_suspect)
             && let Some(shown) = self.shown
@@ -53,7 +56,8 @@ impl SchemaCookie {
         self.shown = Some(shown);
         set_cookie(page, shown.wrapping_sub(self.offset));
         // A node would take another version for a reason to rebuild indexes, with functions that are not the application's.
-        page[dq_wire::sqlite_header::SQLITE_VERSION..][..4].fill(0);
+        IndexedBy::Application.store(page);
+        self.lacks_mark = false;
     }
 }
 

@@ -28,10 +28,47 @@ pub const SCHEMA_FORMAT: usize = 44;
 pub const ENCODING: usize = 56;
 /// The offset of the change counter for which the page count is valid.
 pub const VALID_FOR: usize = 92;
-/// The version of the SQLite that last wrote the header. A load, and dq's VFS for applications, store 0 instead.
+/// The offset of the version of the SQLite that last wrote the header. dq stores an [`IndexedBy`] there.
 pub const SQLITE_VERSION: usize = 96;
-/// What a restore stores at [`SQLITE_VERSION`] to have the leader check the indexes that C dqlite has computed.
-pub const UNCHECKED_VERSION: u32 = 1;
+
+/// What a node adds to the version of its SQLite. SQLite itself never reads the field.
+const OF_NODE: u32 = 1_000_000_000;
+
+/// Whose SQLite has computed a database's indexes. As part of page 1, this reaches every member and every backup.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum IndexedBy {
+    /// An application's own, or that of a file which was loaded. No node rebuilds such an index.
+    Application,
+    /// C dqlite's, and no leader has checked them since.
+    CDqlite,
+    /// That of a node, with this version.
+    Node(u32),
+    /// One with this version that does not say whose it is: C dqlite's, or that of a node or an application with an earlier release.
+    Unstated(u32),
+}
+
+impl IndexedBy {
+    /// Reads the field at [`SQLITE_VERSION`].
+    pub fn of(field: u32) -> IndexedBy {
+        match field {
+            0 => IndexedBy::Application,
+            1 => IndexedBy::CDqlite,
+            OF_NODE.. => IndexedBy::Node(field - OF_NODE),
+            _ => IndexedBy::Unstated(field),
+        }
+    }
+
+    /// Writes this into a header.
+    pub fn store(self, header: &mut [u8]) {
+        let field = match self {
+            IndexedBy::Application => 0,
+            IndexedBy::CDqlite => 1,
+            IndexedBy::Node(version) => OF_NODE + version,
+            IndexedBy::Unstated(version) => version,
+        };
+        header[SQLITE_VERSION..][..4].copy_from_slice(&field.to_be_bytes());
+    }
+}
 
 /// Returns whether page 1 starts with [`PREFIX`], with any number of reserved bytes.
 pub fn has_prefix(page: &[u8; crate::PAGE_SIZE]) -> bool {

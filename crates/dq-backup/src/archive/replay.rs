@@ -1,13 +1,12 @@
 //! Rebuilds the databases of one moment in temporary files, from a full backup and the ticks after it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use dq_wire::pages::VersionId;
-use dq_wire::sqlite_header::SQLITE_VERSION;
 use dq_wire::tick::{ABSENT, Change};
 
 use super::history::{Base, History, nearest};
@@ -119,8 +118,8 @@ struct Copies {
     directory: StagingDir,
     /// Each database's file, and the version that it should hold.
     files: BTreeMap<Vec<u8>, (PathBuf, VersionId)>,
-    /// The databases that C dqlite had written at the time of the full backup, with the SQLite version in their headers.
-    of_c: BTreeMap<Vec<u8>, [u8; 4]>,
+    /// The databases that the full backup marks as C dqlite's. A later writer says so in their headers.
+    of_c: BTreeSet<Vec<u8>>,
     created: u64,
 }
 
@@ -129,7 +128,7 @@ impl Copies {
         let mut copies = Copies {
             directory: temporary::directory("replay")?,
             files: BTreeMap::new(),
-            of_c: BTreeMap::new(),
+            of_c: BTreeSet::new(),
             created: 0,
         };
         for (name, source) in &full.files {
@@ -140,7 +139,7 @@ impl Copies {
                 tick::id_of_file(file)
             })?;
             if full.provenance(source) == Provenance::CDqlite {
-                (copies.of_c).insert(name.clone(), with_file(&path, sqlite_version)?);
+                copies.of_c.insert(name.clone());
             }
             copies.files.insert(name.clone(), (path, id));
         }
@@ -180,18 +179,11 @@ impl Copies {
             with_file(&path, |file| {
                 file.write_all_at(&ROLLBACK_JOURNAL, JOURNAL_MODE_AT as u64)
             })?;
-            // A leader's check of the indexes, a restore and an application all replace the version.
-            are_of_c.push(self.of_c.get(&name) == Some(&with_file(&path, sqlite_version)?));
+            are_of_c.push(self.of_c.contains(&name));
             files.push((name, path));
         }
         Ok(Fetched::new(files, Some(self.directory)).of_backup(are_of_c))
     }
-}
-
-fn sqlite_version(file: &File) -> io::Result<[u8; 4]> {
-    let mut version = [0; 4];
-    file.read_exact_at(&mut version, SQLITE_VERSION as u64)?;
-    Ok(version)
 }
 
 fn with_file<T>(path: &Path, work: impl FnOnce(&File) -> io::Result<T>) -> Result<T> {

@@ -1,6 +1,6 @@
 //! Whether a migration that does not set `PRAGMA foreign_keys` has to run with foreign keys off.
 //!
-//! With foreign keys on, dropping the old copy of a rebuilt table deletes the rows that refer to it. With foreign keys off,
+//! With foreign keys on, C dqlite deletes the rows that refer to the old copy of a rebuilt table, whereas dq keeps them. With foreign keys off,
 //! no `ON DELETE` or `ON UPDATE` action runs. The setting cannot change within a transaction, so a migration that may need
 //! both is refused. The decision depends on the statements and the schema, never on the rows, so it is the same for
 //! an empty database and in production.
@@ -109,6 +109,8 @@ pub(super) fn must_be_off(session: &mut Session, sql: &str) -> Result<bool> {
                 let replaced = is_created(table, at).then_some((table, at)).or(renamed);
                 if replaced.is_some_and(|(name, at)| rows_return(&steps, &words, name, at)) {
                     rebuild = rebuild.or(Some((at, table)));
+                } else if cascades && !drop_cascades(session)? {
+                    // The node keeps those rows, and says what to do if they would be orphans.
                 } else if cascades && (replaced.is_some() || is_copied(table, at)) {
                     let reason = format!(
                         "dropping table {table} deletes or changes the rows that refer to it, but it may be \
@@ -161,6 +163,17 @@ pub(super) fn must_be_off(session: &mut Session, sql: &str) -> Result<bool> {
         return Err(ambiguous(&reason).at_line(line(at)));
     }
     Ok(rebuild.is_some())
+}
+
+/// Returns whether the leader runs a foreign key's action for a drop, as C dqlite and the C library do.
+fn drop_cascades(session: &mut Session) -> Result<bool> {
+    let tried = session.execute_batch(
+        "CREATE TEMP TABLE dq_parent (id INTEGER PRIMARY KEY); CREATE TEMP TABLE dq_child (id REFERENCES dq_parent ON DELETE CASCADE); \
+         INSERT INTO dq_parent VALUES (1); INSERT INTO dq_child VALUES (1); DROP TABLE temp.dq_parent",
+    );
+    session
+        .execute_batch("DROP TABLE IF EXISTS temp.dq_child; DROP TABLE IF EXISTS temp.dq_parent")?;
+    Ok(!tried.is_err_and(|it| it.kind() == ErrorKind::Constraint))
 }
 
 /// Checks that no table refers to one that the migration has renamed and then dropped. References follow a rename, and

@@ -17,7 +17,7 @@ pub(crate) fn check() -> Result<(), String> {
     let (wait, refuse) = (Verdict::Wait, Verdict::Refuse);
     type Row = (fn(&mut Facts), &'static [Step], &'static [Step], Verdict);
     // A fact, the steps that it stops for a SQL client and for a page client, and how.
-    let table: [Row; 12] = [
+    let table: [Row; 13] = [
         (
             |it| it.is_checking_indexes = true,
             &[Open],
@@ -73,9 +73,15 @@ pub(crate) fn check() -> Result<(), String> {
             refuse(Reason::Shrinks),
         ),
         (
+            |it| it.awaits_measurement = true,
+            &[Commit],
+            &[Commit],
+            wait(Wait::FreeSpace),
+        ),
+        (
             |it| it.exceeds_free_space = true,
-            &[Publish],
-            &[Publish],
+            &[Commit, Publish],
+            &[Commit, Publish],
             refuse(Reason::NoSpace),
         ),
         (

@@ -8,6 +8,7 @@ mod clients;
 mod damage;
 mod disk;
 mod driver;
+mod gate;
 mod histories;
 mod known;
 mod leases;
@@ -171,6 +172,7 @@ fn each_mutant_can_be_made_and_has_a_case() {
         damage::MUTANTS,
         disk::MUTANTS,
         driver::MUTANTS,
+        gate::MUTANTS,
         histories::MUTANTS,
         leases::MUTANTS,
         lineage::MUTANTS,

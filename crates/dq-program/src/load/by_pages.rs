@@ -11,7 +11,7 @@ use dq_os::file::with_suffix;
 use dq_vfs::PAGE_SIZE;
 use dq_vfs::sqlite_image::convert_page_size;
 use dq_wire::codes::AUTH;
-use dq_wire::sqlite_header::{self, ENCODING, PAGE_COUNT, SQLITE_VERSION, UNCHECKED_VERSION};
+use dq_wire::sqlite_header::{self, ENCODING, IndexedBy, PAGE_COUNT};
 use indicatif::{HumanBytes, ProgressBar};
 
 use super::input::Input;
@@ -124,8 +124,12 @@ impl Image {
                 // The copy of a file in WAL mode is still marked as one.
                 pages[16..20].copy_from_slice(&HEADER);
                 // Any other file may be an application's, whose indexes no node must rebuild.
-                let version = if is_unchecked { UNCHECKED_VERSION } else { 0 };
-                pages[SQLITE_VERSION..][..4].copy_from_slice(&version.to_be_bytes());
+                let indexed_by = if is_unchecked {
+                    IndexedBy::CDqlite
+                } else {
+                    IndexedBy::Application
+                };
+                indexed_by.store(&mut pages);
             }
             let count = (pages.len() / PAGE_SIZE) as i64;
             let sql = "SELECT dq_put_pages(?, ?)";

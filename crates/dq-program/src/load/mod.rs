@@ -34,7 +34,7 @@ use dq_backup::internals::{Download, Provenance};
 use dq_client::{Connection, ErrorKind, Outcome, Session};
 use dq_vfs::Vfs;
 use dq_wire::codes::FULL;
-use dq_wire::sqlite_header::{SQLITE_VERSION, UNCHECKED_VERSION};
+use dq_wire::sqlite_header::{IndexedBy, SQLITE_VERSION};
 use indicatif::ProgressBar;
 
 use self::by_pages::Image;
@@ -76,8 +76,8 @@ pub(crate) struct Source {
     /// The result of SQLite's check.
     checked: Result<Findings, String>,
     form: Form,
-    /// The [`SQLITE_VERSION`] in its header.
-    sqlite_version: u32,
+    /// What its header says.
+    indexed_by: IndexedBy,
     /// Decides what happens to an index that differs from what the nodes compute.
     pub(crate) provenance: Provenance,
 }
@@ -115,7 +115,7 @@ impl Source {
         let _ = File::open(&input.path)
             .and_then(|it| it.read_exact_at(&mut version, SQLITE_VERSION as u64));
         Ok(Source {
-            sqlite_version: u32::from_be_bytes(version),
+            indexed_by: IndexedBy::of(u32::from_be_bytes(version)),
             input,
             checked,
             form,
@@ -270,18 +270,19 @@ impl Source {
         self.has_other_index()
             && self.checked.as_ref().is_ok_and(|it| !it.has_redefined)
             && !options.trust_indexes
-            && match self.sqlite_version {
-                // An application has written it, or a load.
-                0 => false,
-                UNCHECKED_VERSION => true,
-                _ => self.provenance == Provenance::CDqlite,
+            && match self.indexed_by {
+                IndexedBy::Application => false,
+                IndexedBy::CDqlite => true,
+                // Any program may have written to a plain file since.
+                IndexedBy::Node(_) => self.provenance != Provenance::Unknown,
+                IndexedBy::Unstated(_) => self.provenance == Provenance::CDqlite,
             }
     }
 
     /// Rebuilds the indexes that differ, in a session that `open` begins after the load.
     ///
     /// Opening the database starts the leader's check, which also deals with duplicates. That is not enough, because a
-    /// client that was connected before may have overwritten the header, and a leader on 0.10.0 ignores it.
+    /// client that was connected before may have overwritten the header.
     pub(crate) fn reindex(&self, open: impl FnOnce() -> Result<Connection>) -> Result<()> {
         let remedy = self.checked.as_ref().map_err(String::clone)?.remedy();
         let rebuilt = open().and_then(|mut session| Ok(session.execute_batch(&remedy)?));

@@ -2,9 +2,11 @@
 
 use dq_blackbox::assert_contains;
 use dq_blackbox::http::{post, start};
+use dq_blackbox::load::process::Usage;
 use dq_blackbox::program::{Run, dq_server};
 use dq_blackbox::testutil::{self, Sql};
 use dq_blackbox::wire::{Wire, exec};
+use dq_raft::testing::rng::Rng;
 use dq_wire::codes::wire::{CONSTRAINT, CONSTRAINT_FOREIGNKEY};
 
 const SCHEMA: &str = r#"CREATE TABLE p (id INTEGER PRIMARY KEY); CREATE TABLE other (n);
@@ -221,4 +223,116 @@ fn rebuild_over_http_keeps_the_rows_of_other_tables() {
     }
     assert_eq!(db.number("SELECT count(*) FROM p"), 2);
     assert_eq!(db.rows::<(i64, i64, i64)>(REFERENCES), [ALL]);
+}
+
+/// Returns a schema with rows, and a migration that relies on no action. Tables may refer to themselves, and rows to later ones.
+fn random_migration(rng: &mut Rng) -> (String, Vec<String>) {
+    let define = |rng: &mut Rng| {
+        let deferred = *rng.pick(&["", "DEFERRABLE INITIALLY DEFERRED"]);
+        format!(
+            "(id INTEGER PRIMARY KEY, r REFERENCES t{} {deferred})",
+            rng.below(4_u32)
+        )
+    };
+    let tables = [(); 4].map(|()| define(rng));
+    let mut schema = "PRAGMA foreign_keys = OFF;".to_owned();
+    for (n, columns) in tables.iter().enumerate() {
+        let [a, b, c] = [(); 3].map(|()| *rng.pick(&["1", "2", "3", "NULL"]));
+        schema += &format!(
+            "CREATE TABLE t{n} {columns}; INSERT INTO t{n} VALUES (1, {a}), (2, {b}), (3, {c});"
+        );
+    }
+    let mut steps = Vec::new();
+    for _ in 0..=rng.below(4_u32) {
+        let (n, id) = (rng.below(4_usize), 1 + rng.below(5_u32));
+        let (columns, kept) = (&tables[n], *rng.pick(&["", "", "", "WHERE id < 3"]));
+        let refill = format!(
+            "CREATE TABLE saved AS SELECT * FROM t{n}; DROP TABLE t{n}; CREATE TABLE t{n} {columns}; \
+             INSERT INTO t{n} SELECT * FROM saved {kept}; DROP TABLE saved"
+        );
+        steps.push(match rng.below(7_u32) {
+            0 | 1 => format!(
+                "CREATE TABLE new {columns}; INSERT INTO new SELECT * FROM t{n} {kept}; DROP TABLE t{n}; ALTER TABLE new RENAME TO t{n}"
+            ),
+            2 | 3 => refill,
+            4 => format!("SAVEPOINT s; {refill}; ROLLBACK TO s; RELEASE s"),
+            5 => format!("INSERT OR IGNORE INTO t{n} VALUES ({id}, {})", 1 + rng.below(4_u32)),
+            _ => format!("DELETE FROM t{n} WHERE id = {id}"),
+        });
+    }
+    (schema + "PRAGMA foreign_keys = ON", steps)
+}
+
+#[test]
+fn random_migrations_commit_unless_they_leave_an_orphan() {
+    let (server, mut outcomes) = (testutil::single(&[]), [0; 2]);
+    for seed in 1..=testutil::setting("DQ_SEEDS").unwrap_or(300) {
+        let (schema, steps) = random_migration(&mut Rng::new(seed));
+        let migration = format!(
+            "BEGIN; PRAGMA defer_foreign_keys = ON; {}; COMMIT",
+            steps.join("; ")
+        );
+        let sqlite = rusqlite::Connection::open_in_memory().expect("it opens");
+        sqlite
+            .execute_batch(&format!("{schema}; PRAGMA foreign_keys = OFF; {migration}"))
+            .expect("it is valid");
+        let orphans = "SELECT count(*) FROM pragma_foreign_key_check";
+        let is_sound = sqlite.query_row(orphans, [], |row| row.get::<_, i64>(0)) == Ok(0);
+
+        let mut db = testutil::pool([&server], &format!("db{seed}"))
+            .get()
+            .expect("a connection");
+        db.execute_batch(&schema).expect("it is valid");
+        let result = db.execute_batch(&migration);
+        assert_eq!(
+            result.is_ok(),
+            is_sound,
+            "seed {seed}: {result:?}\n{schema}\n{migration}"
+        );
+        outcomes[usize::from(is_sound)] += 1;
+    }
+    assert!(outcomes.iter().all(|count| *count > 30), "{outcomes:?}");
+}
+
+/// Prints the CPU time of dropping a chain of 2,000 tables in one transaction, as a multiple of SQLite's with foreign keys on.
+#[test]
+#[ignore = "a benchmark"]
+fn dropping_many_tables_benchmark() {
+    let create = String::from_iter((0..2000).map(|n: u32| {
+        format!(
+            "CREATE TABLE t{n} (id INTEGER PRIMARY KEY, r REFERENCES t{} ON DELETE CASCADE); INSERT INTO t{n} VALUES (1, 1);",
+            n.saturating_sub(1)
+        )
+    }));
+    let mut drops = Vec::from_iter((0..2000).map(|n| format!("DROP TABLE t{n};")));
+    for order in ["parents first", "children first"] {
+        let (create, script) = (
+            format!("BEGIN; {create} COMMIT"),
+            format!("BEGIN; {} COMMIT", drops.concat()),
+        );
+        let cpu_us = |pid: u32, work: &dyn Fn()| {
+            let before = Usage::of(&[pid]).cpu_us;
+            work();
+            (Usage::of(&[pid]).cpu_us - before) as f64
+        };
+        let (server, sqlite) = (
+            testutil::single(&[]),
+            rusqlite::Connection::open_in_memory().expect("it opens"),
+        );
+        let db = testutil::pool([&server], "db");
+        db.run(&create);
+        sqlite
+            .execute_batch(&format!("PRAGMA foreign_keys = ON; {create}"))
+            .expect("it is valid");
+        let dq = cpu_us(server.pid().expect("it runs"), &|| _ = db.run(&script));
+        let plain = cpu_us(std::process::id(), &|| {
+            sqlite.execute_batch(&script).expect("it is valid")
+        });
+        println!(
+            "{order}: {:.0} ms, {:.2} times SQLite's",
+            dq / 1000.0,
+            dq / plain
+        );
+        drops.reverse();
+    }
 }

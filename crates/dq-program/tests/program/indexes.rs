@@ -3,12 +3,16 @@
 use std::fs;
 
 use dq_blackbox::assert_contains;
+use dq_blackbox::program::{Run, dq_server};
 use dq_blackbox::servers::Server;
 use dq_blackbox::testutil::{Sql, TIMEOUT, fails_with, lead_again, pool, single, wait_for_log};
 use dq_wire::sqlite_header::SQLITE_VERSION;
 
 /// The version of SQLite that the node has had before.
 const EARLIER: u32 = 3_046_000;
+
+/// What a node of this release writes, if it has a SQLite that this one has never had.
+const OF_ANOTHER_NODE: u32 = 1_003_040_001;
 
 const CHECKS: &str = "checking its indexes";
 const CONSTRAINT_TRIGGER: i32 = 1811;
@@ -68,6 +72,26 @@ fn indexes_are_rebuilt_once() {
         pool([&server], "db").check_integrity();
         assert_eq!(server.log().matches(CHECKS).count(), 1, "{index}");
     }
+}
+
+#[test]
+fn indexes_of_a_replaced_machine_are_rebuilt() {
+    let server = node_with(
+        OF_ANOTHER_NODE,
+        &format!("{PRICES} CREATE INDEX i ON price (abs(n))"),
+    );
+    let db = pool([&server], "db");
+    db.check_integrity();
+    let dir = tempfile::tempdir().expect("a directory");
+    let file = dir.path().join("db");
+    dq_server(["backup", "--database=db", "--server", server.address()])
+        .arg(&file)
+        .succeeds();
+    let own = 1_000_000_000 + rusqlite::version_number();
+    assert_eq!(
+        fs::read(file).expect("it is there")[SQLITE_VERSION..][..4],
+        own.to_be_bytes()
+    );
 }
 
 #[test]
@@ -139,4 +163,58 @@ fn constraint_with_duplicates_takes_no_more() {
     db.run("DELETE FROM fee WHERE n = 3");
     wait_for_log(TIMEOUT, &server, "has no more duplicates");
     db.check_integrity();
+}
+
+#[test]
+fn constraint_with_duplicates_gives_the_right_rows_and_comes_back() {
+    for (key, rest) in [
+        ("", ""),
+        ("PRIMARY KEY", ""),
+        ("PRIMARY KEY", "WITHOUT ROWID"),
+    ] {
+        let table = format!(
+            "CREATE TABLE fee (s AS (sign(n)) UNIQUE, n {key}, tag UNIQUE ON CONFLICT IGNORE COLLATE NOCASE, \
+             CONSTRAINT both UNIQUE (s DESC, n)) {rest}"
+        );
+        let server = node_with(
+            EARLIER,
+            &format!("{table}; INSERT INTO fee VALUES (2, 'a'), (3, 'b'), (-4, 'c')"),
+        );
+        let db = pool([&server], "db");
+        let count = |sign: i64| db.number(&format!("SELECT count(*) FROM fee WHERE s = {sign}"));
+        assert_eq!([1, -1, 2].map(count), [2, 1, 0]);
+        db.check_integrity();
+        let error = fails_with(
+            CONSTRAINT_TRIGGER,
+            db.execute("INSERT INTO fee VALUES (0, 'd')", ()),
+        )
+        .to_string();
+        let (_, query) = error
+            .split_once("This query lists them: ")
+            .expect("a query");
+        assert_eq!(
+            db.rows::<String>(&query[..query.find("> 1").expect("its end") + 3]),
+            ["1"]
+        );
+        db.execute("PRAGMA writable_schema = ON", ())
+            .expect_err("only the check may");
+
+        db.run("DELETE FROM fee WHERE n = 3");
+        wait_for_log(TIMEOUT, &server, "has no more duplicates");
+        assert_eq!(
+            db.rows::<String>("SELECT trim(sql) FROM sqlite_schema WHERE sql NOT NULL"),
+            [table.trim_end()]
+        );
+        db.check_integrity();
+        assert_eq!(
+            db.execute("INSERT INTO fee VALUES (0, 'A')", ())
+                .expect("ignored")
+                .rows_affected,
+            0
+        );
+        fails_with(
+            CONSTRAINT_UNIQUE,
+            db.execute("INSERT INTO fee VALUES (5, 'e')", ()),
+        );
+    }
 }

@@ -74,3 +74,38 @@ fn long_list_is_refused_whereas_a_long_literal_loads() {
     assert_contains!(error.to_string(), "preparing this statement");
     assert_eq!(db.number("SELECT length(v) FROM t"), 12_000_000);
 }
+
+#[test]
+fn rows_that_writes_return_share_the_limit() {
+    const DELETE: &str = "DELETE FROM t RETURNING zeroblob(100000)";
+    let node = dq_blackbox::testutil::single(&["--client-memory-mib=64"]);
+    let pools =
+        Vec::from_iter((0..16).map(|n| dq_blackbox::testutil::pool([&node], &format!("db{n}"))));
+    let fill = "CREATE TABLE t AS WITH c(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM c LIMIT 150) SELECT i FROM c";
+    let count = |pool: &dq_client::Pool| {
+        pool.query_one::<i64>("SELECT count(*) FROM t", ())
+            .expect("a row")
+    };
+    let delete =
+        |pool: &dq_client::Pool, sql: &str| pool.query(sql, (), |_| Ok(())).map(|rows| rows.len());
+    for pool in &pools {
+        pool.execute(fill, ()).expect("filled");
+    }
+    // Each takes long enough for the others to begin.
+    let slow = format!("{DELETE}, length(randomblob(100000))");
+    let results = std::thread::scope(|scope| {
+        let running = Vec::from_iter(pools.iter().map(|pool| scope.spawn(|| delete(pool, &slow))));
+        Vec::from_iter(running.into_iter().map(|it| it.join().expect("no panic")))
+    });
+    for (pool, result) in pools.iter().zip(results) {
+        if let Err(error) = result {
+            assert_eq!(
+                (error.sqlite_code(), count(pool)),
+                (Some(7), 150),
+                "{error}"
+            );
+            assert_eq!(delete(pool, DELETE).expect("there is room again"), 150);
+        }
+        assert_eq!(count(pool), 0);
+    }
+}

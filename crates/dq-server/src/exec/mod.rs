@@ -43,6 +43,7 @@ pub(crate) use run::batch::{Batch, Cursor};
 pub(crate) use values::{Classes, bindable};
 
 mod handle;
+pub(crate) mod held_rows;
 mod parameters;
 mod run;
 mod statement_cache;
@@ -342,6 +343,8 @@ pub enum Outcome {
         messages: Vec<u8>,
         /// These are the last rows, and the final message is marked accordingly.
         done: bool,
+        /// What they count for, if a write has held many back.
+        held: held_rows::HeldRows,
     },
     /// The request failed.
     Failed {

@@ -1,7 +1,7 @@
 //! The versions of SQLite that a data directory's node has run with.
 //!
-//! A database's header names the SQLite that last wrote it, but not whether that was a node's or an application's own. Only an index
-//! that a node has written may be [rebuilt](crate::node::leader::indexes), so the header counts only if this file has its version.
+//! A header that dq 0.11 has written names its SQLite, but not whether that was a node's or an application's own. Only an index
+//! that a node has written may be [rebuilt](crate::node::leader::indexes), so such a header counts only if this file has its version.
 
 use dq_raft::disk::{self, Disk};
 

@@ -57,6 +57,8 @@ pub struct Facts {
     pub has_too_many_results: bool,
     /// The commit makes the database smaller, and a member runs C dqlite.
     pub shrinks_beside_c: bool,
+    /// The commit exceeds the log's preallocated space, and the disk has not been measured since it arrived.
+    pub awaits_measurement: bool,
     /// The commit is larger than the free space.
     pub exceeds_free_space: bool,
     /// Whether the client still has the leases that its commits depend on.
@@ -81,6 +83,8 @@ pub enum Wait {
     IndexCheck,
     /// The first reading of the backup location.
     BackupLocation,
+    /// A measurement of the free space.
+    FreeSpace,
 }
 
 /// Why a request is refused.
@@ -125,8 +129,10 @@ pub fn admit(step: Step, facts: &Facts) -> Verdict {
         Commit if facts.shrinks_beside_c => Refuse(Reason::Shrinks),
         Commit if facts.is_transferring => Refuse(Reason::Handover),
         Commit if facts.is_out_of_space => Refuse(Reason::NoSpace),
+        // Another process may have filled the disk, and the log cannot refuse an entry that it has accepted.
+        Commit if facts.awaits_measurement => Verdict::Wait(Wait::FreeSpace),
         // Commits to other databases were admitted against the same space.
-        Publish if facts.exceeds_free_space => Refuse(Reason::NoSpace),
+        Commit | Publish if facts.exceeds_free_space => Refuse(Reason::NoSpace),
         Publish if facts.lease == Lease::Lost => Refuse(Reason::Deposed),
         Publish if facts.lease == Lease::Unreadable => Refuse(Reason::UnreadableLease),
         _ => Go,
@@ -139,8 +145,17 @@ pub(crate) enum Attempt<'a> {
     Open(&'a OpenRequest),
     Run,
     Lock,
-    Commit { shrinks: bool },
-    Publish { pages: usize },
+    Commit {
+        shrinks: bool,
+    },
+    /// The beginning of a commit that has waited in the queue for large ones.
+    Large {
+        pages: usize,
+        is_measured: bool,
+    },
+    Publish {
+        pages: usize,
+    },
 }
 
 impl Replica {
@@ -177,6 +192,12 @@ impl Replica {
             Attempt::Commit { shrinks } => {
                 facts.shrinks_beside_c = shrinks && self.raft.driver.peer_on_c_dqlite().is_some();
                 facts.is_out_of_space = self.raft.driver.is_out_of_space();
+                Step::Commit
+            }
+            Attempt::Large { pages, is_measured } => {
+                facts.is_out_of_space = self.raft.driver.is_out_of_space();
+                facts.awaits_measurement = !is_measured;
+                facts.exceeds_free_space = !self.has_space_for(pages);
                 Step::Commit
             }
             Attempt::Publish { pages } => {

@@ -362,6 +362,7 @@ impl Replica {
         self.settings.spills_pages = spills_pages;
         self.settings.host = Some(host);
         self.databases.snapshots.space_measured();
+        self.leadership.space_measured();
         self.raft.driver.set_append_max(self.settings.append_max());
     }
 

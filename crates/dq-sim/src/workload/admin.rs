@@ -25,9 +25,14 @@ pub(crate) enum Shape {
 pub(crate) async fn admin(client: Client, shape: Shape, think: u64) {
     restore(&client, shape).await;
     let second = client.with_database(SECOND);
+    let is_restore = client.shared.borrow().awaits_restore;
+    if is_restore {
+        client.sleep(1000 * MS).await;
+        client.shared.borrow_mut().awaits_restore = false;
+    }
     for client in [&second, &client] {
         client.close();
-        make_tables(client).await;
+        make_tables(client, is_restore).await;
     }
     client.shared.borrow_mut().formed = true;
     while client.phase() <= Phase::Chaos {
@@ -71,12 +76,13 @@ pub(crate) async fn write_early_log(client: &Client) {
 
 /// Creates the tables with one script. If that fails, for example by timing out, it falls back to one statement at a
 /// time so that each attempt makes progress.
-async fn make_tables(client: &Client) {
+async fn make_tables(client: &Client, is_restore: bool) {
     let mut left: Vec<&str> = vec![SCHEMA];
     while let Some(sql) = left.first()
         && client.ready().await
     {
-        if client.exec(sql, &[]).await.is_ok() {
+        let may_write = !is_restore || client.insert(dq_wire::restore::MARKER, &[]).await.is_ok();
+        if may_write && client.exec(sql, &[]).await.is_ok() {
             left.remove(0);
         } else {
             client.close();

@@ -55,6 +55,10 @@ impl World {
             }
             admin::admin(client, shape, think).await;
         });
+        if self.plan.has_foreign_location {
+            self.shared.borrow_mut().awaits_restore = true;
+            self.spawn("early", 10 * SECOND, workload::guards::early_application);
+        }
     }
 
     pub(super) fn spawn_workloads(&mut self) {
@@ -89,6 +93,9 @@ impl World {
         }
         for _ in 0..self.plan.receipt_clients {
             self.spawn(MAIN, timeout, |c| receipts::receipts(c, think));
+        }
+        for _ in 0..self.plan.go_clients {
+            self.spawn(MAIN, timeout, |c| workload::guards::go_tokens(c, think));
         }
         let early = self.plan.early_results;
         for _ in 0..self.plan.transaction_clients {

@@ -21,6 +21,7 @@ mod discovery;
 mod disks;
 mod events;
 mod false_alarms;
+mod guards;
 mod links;
 mod liveness;
 mod log_end;

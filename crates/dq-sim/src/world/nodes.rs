@@ -135,6 +135,7 @@ impl World {
         process.readers = Readers::new(process.machine.databases());
         let local = self.nodes[node].clock.millis(self.now);
         process.machine.start(local);
+        self.read_backup_location(node);
         if process.search.is_some() {
             let later = 2 * self.delay();
             self.defer(later, node, Deferred::Discovery);
@@ -328,6 +329,10 @@ impl World {
                 process.files_changed = true;
                 Input::SnapshotReceived(conn, received)
             }
+            Mail::Input(input @ Input::IndexesChecked(..)) => {
+                process.checked_in = process.machine.driver().term();
+                input
+            }
             Mail::Input(input) => input,
             Mail::ReadIndexAsked(request) => return self.read_index_asked(node, process, request),
             Mail::ReadIndex(question, response) => {
@@ -439,6 +444,7 @@ impl World {
 
     /// Runs a job inline, or simulates running it on a worker.
     fn execute(&mut self, node: usize, process: &mut Process, conn: u64, mut job: Box<Job>) {
+        self.check_job(node, process, &job);
         let local = self.nodes[node].clock.millis(self.now);
         let late = self.nodes[node].jobs_late_until.saturating_sub(self.now);
         if late == 0 && job.rights.inline && !self.rng.chance(self.plan.deferred) {
@@ -509,6 +515,7 @@ impl World {
                 process.outbound.redial(local, id);
                 self.dial(node, process);
             }
+            Output::CheckIndexes(check) => self.check_indexes(node, check),
             Output::Poll(members) => self.ask_members(node, &members),
             Output::AskHandover(address, term) => self.ask_handover(node, address, term),
             Output::Applied(name, version) => {

@@ -4,6 +4,7 @@ mod checkpoints;
 mod clusters;
 mod departures;
 mod failover;
+mod guards;
 mod pages;
 mod proofs;
 mod reads;

@@ -2,8 +2,9 @@
 
 use dq_client::internals::pages::PageClient;
 use dq_client::{Config, MemStore};
+use dq_wire::catalog::LEASE;
 use dq_wire::codes::{IOERR, READONLY};
-use dq_wire::lease::{DATABASE, FENCES_MAX, Fence, LEASE};
+use dq_wire::lease::{DATABASE, FENCES_MAX, Fence};
 
 use crate::cluster::{Cluster, TIMEOUT};
 
@@ -48,7 +49,7 @@ fn leader_checks_as_many_fences_as_a_client_may_have() {
     db.execute_batch("CREATE TABLE t (n)").unwrap();
     let fill = "WITH n (i) AS (VALUES (0) UNION ALL SELECT i + 1 FROM n LIMIT 1000)
         INSERT INTO lease SELECT i, 'me', 0, 0 FROM n";
-    leases.execute_batch(&format!("{CREATE}; {fill}")).unwrap();
+    leases.execute_batch(&format!("{LEASE}; {fill}")).unwrap();
     let client = PageClient::new(Config::new(), MemStore::new([cluster.node(0).address()]));
     let add = |number: usize| {
         let (lease, holder) = (number.to_string().into(), b"me".into());

@@ -39,6 +39,7 @@ pub(crate) struct Shared {
     pub(crate) abort_cause: Cell<Option<crate::Error>>,
     /// Whether `PRAGMA delete_database` and `dq_put_pages` are forbidden.
     pub(crate) forbids_replacement: Cell<bool>,
+    pub(crate) allows_writable_schema: Cell<bool>,
     /// Whether one of them has failed for that reason.
     pub(crate) wanted_replacement: Cell<bool>,
     /// See [`Db::has_met_duplicates_trigger`](crate::Db::has_met_duplicates_trigger).
@@ -65,6 +66,7 @@ impl Shared {
             is_aborted: Cell::new(false),
             abort_cause: Cell::new(None),
             forbids_replacement: Cell::new(false),
+            allows_writable_schema: Cell::new(false),
             wanted_replacement: Cell::new(false),
             has_met_duplicates_trigger: Cell::new(false),
             is_extended: false,

@@ -76,6 +76,11 @@ pub(super) unsafe extern "C" fn authorize(
     }
     let allowed = match action {
         sqlite::SQLITE_ATTACH => may_attach(shared, first),
+        sqlite::SQLITE_PRAGMA
+            if shared.allows_writable_schema.get() && first == Some(b"writable_schema") =>
+        {
+            true
+        }
         sqlite::SQLITE_PRAGMA => may_run_pragma(first.unwrap_or_default(), argument),
         sqlite::SQLITE_FUNCTION => may_call(argument),
         _ => true,

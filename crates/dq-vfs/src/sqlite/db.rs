@@ -381,6 +381,15 @@ impl Db {
         self.handle.enter().shared().forbids_replacement.set(true);
     }
 
+    /// Allows `PRAGMA writable_schema = ON` from now on, with which a statement can make the database unreadable.
+    pub fn allow_writable_schema(&mut self) {
+        self.handle
+            .enter()
+            .shared()
+            .allows_writable_schema
+            .set(true);
+    }
+
     /// Returns whether, since the last call, a statement has failed because of [`Db::forbid_replacement`].
     pub fn wanted_replacement(&mut self) -> bool {
         self.handle.enter().shared().wanted_replacement.take()

@@ -367,7 +367,11 @@ impl Batch {
         }
         let messages = std::mem::take(&mut self.results.encoder).finish();
         let done = true;
-        Outcome::Rows { messages, done }
+        Outcome::Rows {
+            messages,
+            done,
+            held: Default::default(),
+        }
     }
 
     /// Replaces the results of the last transaction with errors.

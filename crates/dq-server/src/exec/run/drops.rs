@@ -11,7 +11,7 @@
 //!
 //! SQLite does not check foreign keys, but counts violations as rows come and go. The orphans of such a drop are missing from that
 //! count, so it goes wrong where they meet their parents again. So later drops run with foreign keys off too, and the
-//! commit checks each key that the count may have missed. Any other drop runs as in SQLite.
+//! commit checks each key that the count may have missed, and then clears it. Any other drop runs as in SQLite.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -31,8 +31,12 @@ const UNCOUNTED: i64 = -1;
 #[derive(Debug, Default)]
 pub(in crate::exec) struct Drops {
     done: Vec<Dropped>,
-    /// The drop that is running, with foreign keys off.
-    running: Option<Dropped>,
+    /// What those drops have left to check, by schema.
+    schemas: BTreeMap<Vec<u8>, Affected>,
+    /// The keys as the last statement has left them, if that was a drop. Listing them for each of many drops takes quadratic time.
+    listed: Option<Listed>,
+    /// The drop that is running, with foreign keys off. It is the last of `done`.
+    is_running: bool,
     /// The open savepoints, if the first of them has begun the transaction. Releasing that one commits.
     pub(in crate::exec) savepoints: Vec<String>,
     /// What they become if the running statement succeeds.
@@ -45,11 +49,36 @@ struct Dropped {
     table: TableName,
     /// The schema's version before the drop.
     schema_version: i64,
-    /// How many orphans each foreign key may have at the commit, by its child and parent. That is as many as before, since data
-    /// from a SQLite file often has some, or [`UNAFFECTED`]. A key that is not listed has been renamed since, and may have none.
-    orphans: BTreeMap<(Vec<u8>, Vec<u8>), i64>,
-    /// The tables from which SQLite would have deleted rows.
-    spared: BTreeSet<Vec<u8>>,
+    /// The limits that it has changed, as they were before.
+    replaced: Vec<(KeyName, Option<Limit>)>,
+}
+
+/// The child and the parent of a foreign key.
+type KeyName = (Vec<u8>, Vec<u8>);
+
+/// How many orphans a key may have at the commit, and the position of the drop that has set that.
+type Limit = (i64, usize);
+
+/// What the drops in one schema have left to check.
+#[derive(Debug, Default)]
+struct Affected {
+    /// A key may have as many orphans as before, since data from a SQLite file often has some, or [`UNAFFECTED`]. One that is not
+    /// listed has been created or renamed since the first drop, and may have none.
+    limits: BTreeMap<KeyName, Limit>,
+    /// The tables from which SQLite would have deleted rows, each with the position of that drop.
+    spared: BTreeMap<Vec<u8>, usize>,
+    /// The position of the first drop.
+    first: usize,
+}
+
+#[derive(Debug)]
+struct Listed {
+    /// The table of the drop, whose own keys are gone if it has succeeded.
+    dropped: TableName,
+    /// All keys of its schema, if they were needed.
+    keys: Option<Vec<ForeignKey>>,
+    /// The limits cover these keys.
+    is_compared: bool,
 }
 
 #[derive(Debug)]
@@ -75,8 +104,9 @@ impl Drops {
             return Ok(());
         }
         let (actions, sql) = (prepared.stmt.actions(), prepared.stmt.sql());
+        let listed = self.listed.take();
         if prepared.is_drop {
-            self.begin_drop(db, sql)
+            self.begin_drop(db, sql, listed)
         } else if actions.inserts && !actions.changes_schema {
             self.check_insert(db, sql)
         } else if actions.controls_transaction && !actions.begins && !actions.rolls_back {
@@ -99,41 +129,107 @@ impl Drops {
     /// Records what a step has done.
     pub(super) fn after(&mut self, db: &mut Db, prepared: &Prepared, has_succeeded: bool) {
         let savepoints = std::mem::take(&mut self.next_savepoints);
-        if let Some(dropped) = self.running.take() {
+        self.listed.take_if(|_| !has_succeeded);
+        if std::mem::take(&mut self.is_running) {
             let is_on = db.set_foreign_keys(true);
             is_on.expect("SQLite knows the option, with which they were switched off");
-            self.done.extend(has_succeeded.then_some(dropped));
+            if !has_succeeded {
+                self.undo_last();
+            }
         } else if has_succeeded && prepared.stmt.actions().controls_savepoint {
             if !savepoints.is_empty() {
                 self.savepoints = savepoints;
             }
-            // ROLLBACK TO may have undone a drop. If the version cannot be read, checking needlessly is the safe side.
-            self.done.retain(|dropped| {
+            // ROLLBACK TO may have undone drops. If the version cannot be read, checking needlessly is the safe side.
+            while self.done.last().is_some_and(|dropped| {
                 let version = schema_version(db, &dropped.table.schema);
-                !version.is_ok_and(|version| version <= dropped.schema_version)
-            });
+                version.is_ok_and(|version| version <= dropped.schema_version)
+            }) {
+                self.undo_last();
+            }
         }
     }
 
-    fn begin_drop(&mut self, db: &mut Db, sql: &[u8]) -> Result<(), Error> {
+    fn undo_last(&mut self) {
+        let Some(Dropped {
+            table, replaced, ..
+        }) = self.done.pop()
+        else {
+            return;
+        };
+        let (position, affected) = (
+            self.done.len(),
+            self.schemas.entry(table.schema).or_default(),
+        );
+        affected.spared.retain(|_, by| *by < position);
+        for (key, limit) in replaced.into_iter().rev() {
+            match limit {
+                Some(limit) => affected.limits.insert(key, limit),
+                None => affected.limits.remove(&key),
+            };
+        }
+        self.schemas.retain(|_, it| it.first < position);
+    }
+
+    fn begin_drop(&mut self, db: &mut Db, sql: &[u8], before: Option<Listed>) -> Result<(), Error> {
         let Some(table) = db.target_table(sql)?.filter(|_| db.has_foreign_keys()) else {
             return Ok(());
         };
+        let mut listed = Listed {
+            dropped: table.clone(),
+            keys: None,
+            is_compared: false,
+        };
+        if let Some(before) = before.filter(|it| it.dropped.schema == table.schema) {
+            let mut keys =
+                (before.keys).map_or_else(|| foreign_keys(db, &table.schema, b""), Ok)?;
+            keys.retain(|key| key.child != before.dropped.name);
+            (listed.keys, listed.is_compared) = (Some(keys), before.is_compared);
+        }
+        if self.needs_keys_off(db, &table, listed.keys.as_deref())? {
+            let keys = (listed.keys).map_or_else(|| foreign_keys(db, &table.schema, b""), Ok)?;
+            let (schema_version, replaced) = (schema_version(db, &table.schema)?, Vec::new());
+            self.done.push(Dropped {
+                table,
+                schema_version,
+                replaced,
+            });
+            let recorded = self.record_last(db, &keys, listed.is_compared);
+            recorded
+                .and_then(|()| db.set_foreign_keys(false))
+                .inspect_err(|_| self.undo_last())?;
+            (self.is_running, listed.keys, listed.is_compared) = (true, Some(keys), true);
+        }
+        self.listed = Some(listed);
+        Ok(())
+    }
+
+    /// Returns whether a table has to be dropped with foreign keys off. `keys` are all of its schema, if they are at hand.
+    fn needs_keys_off(
+        &self,
+        db: &mut Db,
+        table: &TableName,
+        keys: Option<&[ForeignKey]>,
+    ) -> Result<bool, Error> {
+        let keys = match keys {
+            Some(all) => all,
+            None => &foreign_keys(db, &table.schema, &table.name)?,
+        };
         let mut children = BTreeSet::new();
-        for key in foreign_keys(db, &table.schema, &table.name)? {
-            if key.parent == table.name && key.is_used(db, &table.schema)? {
-                children.insert(key.child);
+        for key in keys.iter().filter(|key| key.parent == table.name) {
+            if key.is_used(db, &table.schema)? {
+                children.insert(&key.child);
             }
         }
         // A cascade within the table would run its triggers.
         let is_risky = children.remove(&table.name) || !self.done.is_empty();
         // Only with foreign keys on does SQLite take the table's own violations off its count.
         if children.is_empty() && (!is_risky || db.has_deferred_violations()) {
-            return Ok(());
+            return Ok(false);
         }
         // Only now, because a table that is ordered by the application's collation cannot be read.
-        if !has_rows(db, &table, &[])? {
-            return Ok(());
+        if !has_rows(db, table, &[])? {
+            return Ok(false);
         }
         if let Some(child) = children.first().filter(|_| db.autocommit()) {
             let [table, child] = [&table.name, child].map(|name| String::from_utf8_lossy(name));
@@ -146,24 +242,60 @@ impl Drops {
                 .into(),
             });
         }
-        let keys = foreign_keys(db, &table.schema, b"")?;
-        let mut spared = BTreeSet::new();
+        Ok(true)
+    }
+
+    /// Records what the commit has to check because of the last drop, which is about to run.
+    fn record_last(
+        &mut self,
+        db: &mut Db,
+        keys: &[ForeignKey],
+        is_compared: bool,
+    ) -> Result<(), Error> {
+        let position = self.done.len() - 1;
+        let Dropped {
+            table, replaced, ..
+        } = &mut self.done[position];
+        let Affected {
+            limits,
+            spared,
+            first,
+        } = (self.schemas.entry(table.schema.clone())).or_insert_with(|| Affected {
+            first: position,
+            ..Affected::default()
+        });
         let mut parents = vec![&table.name];
         while let Some(parent) = parents.pop() {
             for key in keys.iter().filter(|it| it.cascades && it.parent == *parent) {
-                let is_new = key.child != table.name && !spared.contains(&key.child);
+                let is_new = key.child != table.name && !spared.contains_key(&key.child);
                 if is_new && key.is_used(db, &table.schema)? {
-                    spared.insert(key.child.clone());
+                    spared.insert(key.child.clone(), position);
                     parents.push(&key.child);
                 }
             }
         }
-        let is_first = self.done.iter().all(|it| it.table.schema != table.schema);
-        let defers_all = defers_all(db)?;
-        let mut orphans = BTreeMap::new();
+        let is_first = *first == position;
+        let mut changes = Vec::new();
+        if !is_first && !is_compared {
+            // A key that has been renamed may get its name back, and this drop may be that of its parent.
+            let present = BTreeSet::from_iter(keys.iter().map(|key| (&key.child, &key.parent)));
+            let gone = (limits.iter()).filter(|((child, parent), limit)| {
+                limit.0 == UNAFFECTED && !present.contains(&(child, parent))
+            });
+            changes.extend(gone.map(|(name, _)| (name.clone(), 0)));
+        }
+        let defers_all = is_first && defers_all(db)?;
         for key in keys {
             let is_own = key.parent == table.name || key.child == table.name;
-            let count = if is_own || is_first && (key.may_be_deferred || defers_all) {
+            if !is_own && !is_first {
+                continue;
+            }
+            let name = (key.child.clone(), key.parent.clone());
+            // Its limit cannot get any lower.
+            if !is_first && limits.get(&name).is_none_or(|it| it.0 <= 0) {
+                continue;
+            }
+            let count = if is_own || key.may_be_deferred || defers_all {
                 match key.orphans(db, &table.schema) {
                     // The parent has no unique key, which the migration may be about to add.
                     Err(Error { code: ERROR, .. }) if is_own => UNCOUNTED,
@@ -175,88 +307,81 @@ impl Drops {
             } else {
                 UNAFFECTED
             };
-            orphans.insert((key.child, key.parent), count);
+            changes.push((name, count));
         }
-        let dropped = Dropped {
-            schema_version: schema_version(db, &table.schema)?,
-            orphans,
-            spared,
-            table,
-        };
-        db.set_foreign_keys(false)?;
-        self.running = Some(dropped);
+        for (name, count) in changes {
+            if limits.get(&name).is_none_or(|it| count < it.0) {
+                replaced.push((name.clone(), limits.insert(name, (count, position))));
+            }
+        }
         Ok(())
     }
 
     fn check_insert(&mut self, db: &mut Db, sql: &[u8]) -> Result<(), Error> {
-        if self.done.iter().all(|dropped| dropped.spared.is_empty()) {
+        if self.schemas.values().all(|it| it.spared.is_empty()) {
             return Ok(());
         }
         let Some(target) = db.target_table(sql)? else {
             return Ok(());
         };
-        for Dropped { table, spared, .. } in &mut self.done {
-            if table.schema != target.schema || !spared.contains(&target.name) {
-                continue;
-            }
-            if has_rows(db, &target, &[])? {
-                let [table, child] = [table, &target].map(|it| String::from_utf8_lossy(&it.name));
-                return Err(Error {
-                    code: CONSTRAINT,
-                    message: format!(
-                        "cannot insert into {child} in the transaction that has dropped {table}, because {child} has kept \
-                         its rows. If the insert restores them, leave it out. Otherwise run it before the drop or after the COMMIT"
-                    )
-                    .into(),
-                });
-            }
-            spared.remove(&target.name);
+        let Some(Affected { spared, .. }) = self.schemas.get_mut(&target.schema) else {
+            return Ok(());
+        };
+        if let Some(&by) = spared.get(&target.name)
+            && has_rows(db, &target, &[])?
+        {
+            let [table, child] =
+                [&self.done[by].table, &target].map(|it| String::from_utf8_lossy(&it.name));
+            return Err(Error {
+                code: CONSTRAINT,
+                message: format!(
+                    "cannot insert into {child} in the transaction that has dropped {table}, because {child} has kept \
+                     its rows. If the insert restores them, leave it out. Otherwise run it before the drop or after the COMMIT"
+                )
+                .into(),
+            });
         }
+        spared.remove(&target.name);
         Ok(())
     }
 
     fn check_commit(&self, db: &mut Db) -> Result<(), Error> {
-        let schemas: BTreeSet<_> = self.done.iter().map(|it| &it.table.schema).collect();
-        for schema in schemas {
-            // If that was set after the drop, nobody has counted the earlier orphans.
-            let defers_all = defers_all(db)?;
+        if self.done.is_empty() {
+            return Ok(());
+        }
+        // If that was set after the drop, nobody has counted the earlier orphans.
+        let defers_all = defers_all(db)?;
+        let mut has_checked_all = true;
+        for (schema, affected) in &self.schemas {
             let keys = foreign_keys(db, schema, b"")?;
             for key in &keys {
                 // SQLite checks all keys of a table or none, and the others may be sound.
                 let is_only = || keys.iter().filter(|it| it.child == key.child).count() == 1;
-                let names = (key.child.clone(), key.parent.clone());
-                let drops = self.done.iter().filter(|it| it.table.schema == *schema);
-                let limits = drops.map(|it| (it.orphans.get(&names).map_or(0, |count| *count), it));
-                if let Some((limit, dropped)) = limits.min_by_key(|it| it.0)
-                    && let limit = if limit == UNAFFECTED && defers_all {
-                        0
-                    } else {
-                        limit
-                    }
-                    && limit != UNAFFECTED
-                    && match key.orphans(db, schema) {
-                        Err(Error { code: ERROR, .. }) if limit == UNCOUNTED && is_only() => false,
-                        count => count? > limit.max(0),
-                    }
-                {
-                    let [table, child, parent] = [&dropped.table.name, &key.child, &key.parent]
-                        .map(|name| String::from_utf8_lossy(name));
-                    let advice = if parent == table {
-                        format!(
-                            "Copy those rows too. To delete what refers to them instead, run DELETE FROM {table} before the drop"
-                        )
-                    } else {
-                        format!("PRAGMA foreign_key_check({child}) lists them")
-                    };
-                    return Err(Error {
-                        code: CONSTRAINT_FOREIGNKEY,
-                        message: format!(
-                            "FOREIGN KEY constraint failed: after DROP TABLE {table}, rows of {child} refer to rows that \
-                             {parent} does not have. {advice}"
-                        )
-                        .into(),
-                    });
+                let limit = affected
+                    .limits
+                    .get(&(key.child.clone(), key.parent.clone()));
+                let (limit, by) = limit.copied().unwrap_or((0, affected.first));
+                if limit == UNAFFECTED && !defers_all {
+                    has_checked_all &= !key.may_be_deferred;
+                    continue;
                 }
+                let allowed = if limit == UNAFFECTED { 0 } else { limit.max(0) };
+                match key.orphans(db, schema) {
+                    Err(Error { code: ERROR, .. }) if limit == UNCOUNTED && is_only() => {}
+                    Ok(count) if count > allowed => return Err(key.violation(&self.done[by].table)),
+                    count => _ = count?,
+                }
+            }
+        }
+        for schema in [&b"main"[..], b"temp"] {
+            has_checked_all &=
+                self.schemas.contains_key(schema) || foreign_keys(db, schema, b"")?.is_empty();
+        }
+        if has_checked_all {
+            // Turning this off clears SQLite's count of all deferred violations.
+            number(db, b"PRAGMA defer_foreign_keys = OFF", &[])?;
+            if defers_all {
+                number(db, b"PRAGMA defer_foreign_keys = ON", &[])?;
             }
         }
         Ok(())
@@ -264,6 +389,27 @@ impl Drops {
 }
 
 impl ForeignKey {
+    /// Returns the error of a commit that would leave orphans after a drop.
+    fn violation(&self, dropped: &TableName) -> Error {
+        let [table, child, parent] =
+            [&dropped.name, &self.child, &self.parent].map(|name| String::from_utf8_lossy(name));
+        let advice = if parent == table {
+            format!(
+                "Copy those rows too. To delete what refers to them instead, run DELETE FROM {table} before the drop"
+            )
+        } else {
+            format!("PRAGMA foreign_key_check({child}) lists them")
+        };
+        Error {
+            code: CONSTRAINT_FOREIGNKEY,
+            message: format!(
+                "FOREIGN KEY constraint failed: after DROP TABLE {table}, rows of {child} refer to rows that \
+                 {parent} does not have. {advice}"
+            )
+            .into(),
+        }
+    }
+
     /// Returns whether a row of the child refers to anything.
     fn is_used(&self, db: &mut Db, schema: &[u8]) -> Result<bool, Error> {
         let child = TableName {

@@ -9,6 +9,7 @@ use dq_wire::codes::wire::TOOBIG;
 use dq_wire::{RowsEncoder, RowsEnd};
 
 use super::handle::{Handle, Prepared, lookup};
+use super::held_rows::HeldRows;
 use super::parameters::may_be_script;
 use super::transcript::{Transcript, is_control};
 use super::{
@@ -489,6 +490,7 @@ impl Run<'_> {
             (false, true) => RETURNING_BYTES,
             (false, false) => ROWS_JOB_BYTES,
         };
+        let mut held = HeldRows::default();
         let stopped = |outcome, messages| {
             let messages = if holds_rows { Vec::new() } else { messages };
             stopped(outcome, messages, is_streaming)
@@ -522,6 +524,7 @@ impl Run<'_> {
                         return Outcome::Rows {
                             messages: batch.finish(RowsEnd::Done),
                             done: true,
+                            held,
                         };
                     }
                     Stepped::Stop(outcome) => {
@@ -543,6 +546,16 @@ impl Run<'_> {
                 );
                 return Outcome::failed(TOOBIG, &message);
             }
+            if commits
+                && messages.len() > RETURNING_BYTES
+                && !self.rights.follows_c_dqlite
+                && !held.grow_to(messages.len(), self.rights.values_max)
+            {
+                undo(db, &mut prepared.stmt);
+                let message = "out of memory: the rows that writes return have reached --client-memory-mib; try again later, or \
+                    run it between BEGIN and COMMIT";
+                return Outcome::failed(NOMEM, message);
+            }
             if is_enough && (writes || messages.len() < HUGE_ROWS_BYTES) {
                 break;
             }
@@ -554,7 +567,11 @@ impl Run<'_> {
         }
         rows.streaming = true;
         let done = false;
-        Outcome::Rows { messages, done }
+        Outcome::Rows {
+            messages,
+            done,
+            held,
+        }
     }
 }
 

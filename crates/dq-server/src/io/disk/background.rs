@@ -235,6 +235,8 @@ impl Background {
         };
         if let Err(error) = threads::spawn("dq-housekeeping", &self.mailbox, round) {
             log::debug!("cannot start a thread for housekeeping: {error}");
+            // A large commit may be waiting for the report.
+            self.mailbox.send(Mail::Host(self.host.report().into()));
         }
     }
 

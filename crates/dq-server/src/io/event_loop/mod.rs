@@ -456,8 +456,8 @@ impl EventLoop {
         self.heap.trim_after_peak(self.sockets.len(), held);
         // No timer is needed, because heartbeats wake the loop. If the disk hangs, no further round starts.
         let is_erasing = self.parts.node.is_erasure_pending();
-        let has_news = is_erasing != self.was_erasing && self.next_housekeeping != u64::MAX;
-        if self.next_housekeeping <= now || has_news {
+        let is_wanted = is_erasing != self.was_erasing || self.parts.node.awaits_measurement();
+        if self.next_housekeeping <= now || is_wanted && self.next_housekeeping != u64::MAX {
             (self.next_housekeeping, self.was_erasing) = (u64::MAX, is_erasing);
             self.housekeeping_at_bytes = self.metrics.log_bytes + mail::HOUSEKEEPING_LOG_BYTES;
             self.parts.background.start_housekeeping(is_erasing);

@@ -1,14 +1,14 @@
 //! A unique index that cannot be rebuilt, because this SQLite finds duplicates.
 //!
 //! It becomes an ordinary index, so that queries and `DELETE` work. Meanwhile, triggers fail each insert and update after
-//! which the table has duplicates. The index of a constraint cannot be replaced, so it stays as it is until they are gone.
+//! which the table has duplicates. A [constraint](super::constraints) first becomes an index. dq 0.11 has left it as it was.
 //! The triggers use only SQL that old versions of SQLite can parse, since C dqlite may lead again.
 
 use dq_vfs::DUPLICATES_TRIGGER;
 use dq_wire::sql::{Token, Tokens};
 
-use super::session::{Failure, Session, quoted};
-use super::{DEFINITION, Index};
+use super::session::{Failure, Session, literal, quoted};
+use super::{DEFINITION, Index, constraints};
 
 /// How SQLite stores the beginning of each kind of definition.
 const UNIQUE: &str = "CREATE UNIQUE INDEX";
@@ -27,13 +27,11 @@ fn trigger(event: &str, index: &str) -> String {
 /// Replaces a unique index with an ordinary one and the triggers. `name` describes the database.
 pub(super) fn allow(session: &mut Session, name: &str, index: &Index) -> Result<(), Failure> {
     let (table, (terms, _)) = (quoted(&index.table), parse(&index.sql));
-    if !index.is_of_constraint() {
-        let ordinary = index.sql.replacen(UNIQUE, ORDINARY, 1);
-        session.execute(&format!(
-            "DROP INDEX main.{}; {ordinary}",
-            quoted(&index.name)
-        ))?;
-    }
+    let ordinary = index.sql.replacen(UNIQUE, ORDINARY, 1);
+    session.execute(&format!(
+        "DROP INDEX main.{}; {ordinary}",
+        quoted(&index.name)
+    ))?;
     let query = query_for_duplicates(index);
     let values = session.query::<1>(&format!("{query} LIMIT {NAMED_MAX}"))?;
     let problem = format!(
@@ -43,13 +41,13 @@ pub(super) fn allow(session: &mut Session, name: &str, index: &Index) -> Result<
     );
     log::error!("{name}: {problem}. This query lists them: {query}");
     let message = format!(
-        "UNIQUE constraint failed: {problem}: ({}) = ({})",
+        "UNIQUE constraint failed: {problem}: ({}) = ({}). This query lists them: {query}",
         terms.join(", "),
         values.concat().join("), (")
     );
     let refusal = format!(
-        "SELECT RAISE(ABORT, '{}') WHERE EXISTS ({query})",
-        message.replace('\'', "''")
+        "SELECT RAISE(ABORT, {}) WHERE EXISTS ({query})",
+        literal(&message)
     );
     for (event, action) in EVENTS.into_iter().zip([&refusal, &refusal, "SELECT 1"]) {
         let trigger = trigger(event, &index.name);
@@ -94,6 +92,12 @@ pub(super) fn restore_uniqueness(session: &mut Session, name: &str) -> Result<bo
             script += &restoration;
         }
         session.transaction(|session| session.execute(&script))?;
+        if let Err(error) = constraints::from_indexes(session, &index.table) {
+            log::warn!(
+                "{name}: {:?} keeps unique indexes in place of its constraints: {error}",
+                index.table
+            );
+        }
         log::info!("{name}: the index {:?} has no more duplicates", index.name);
     }
     Ok(is_done)

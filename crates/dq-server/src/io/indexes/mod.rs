@@ -3,6 +3,7 @@
 //! An expression such as `round(x, 2)` can give other results in another release. An index on it then misses rows, and no
 //! longer keeps them unique. The leader [decides](crate::node::leader::indexes) when that may have happened.
 
+mod constraints;
 mod duplicates;
 mod session;
 
@@ -24,11 +25,11 @@ const DEFINITION: &str = r#"coalesce(d.sql, (
 
 /// Finds each index `d` whose content a function computes.
 const COMPUTED: &str = "\
-    FROM sqlite_schema t, pragma_index_list(t.name) i, sqlite_schema d \
-    WHERE t.type = 'table' AND d.type = 'index' AND d.name = i.name AND (i.partial OR EXISTS ( \
+    FROM sqlite_schema d, pragma_index_list(d.tbl_name) i \
+    WHERE d.type = 'index' AND d.name = i.name AND (i.partial OR EXISTS ( \
         SELECT 1 FROM pragma_index_xinfo(i.name) x WHERE x.cid = -2 \
-        OR x.key AND x.cid IN (SELECT cid FROM pragma_table_xinfo(t.name) WHERE hidden = 2))) \
-    ORDER BY t.name";
+        OR x.key AND x.cid IN (SELECT cid FROM pragma_table_xinfo(d.tbl_name) WHERE hidden = 2))) \
+    ORDER BY d.tbl_name";
 
 /// Applications redefine these, so an index that calls one is left alone if an application may have written it.
 const REDEFINED: [&str; 2] = ["lower", "upper"];
@@ -109,11 +110,47 @@ fn watch(mut session: Session, name: &str) -> Result<(), Failure> {
     }
 }
 
-fn rebuild(session: &mut Session, name: &str, is_of_c: bool) -> Result<(), Failure> {
-    let query = format!("SELECT d.name, t.name, {DEFINITION} {COMPUTED}");
+/// Returns the indexes that another SQLite may have computed differently, by table.
+fn computed(session: &mut Session, is_of_c: bool) -> Result<Vec<Index>, Failure> {
+    let query = format!("SELECT d.name, d.tbl_name, {DEFINITION} {COMPUTED}");
     let indexes = session.query(&query)?.into_iter();
-    let mut indexes = Vec::from_iter(indexes.map(|[name, table, sql]| Index { name, table, sql }));
-    indexes.retain(|index| is_of_c || !index.calls_redefined());
+    let indexes = indexes.map(|[name, table, sql]| Index { name, table, sql });
+    Ok(indexes
+        .filter(|it| is_of_c || !it.calls_redefined())
+        .collect())
+}
+
+/// Rebuilds these indexes of one table.
+fn rebuild_table(
+    session: &mut Session,
+    name: &str,
+    indexes: &[Index],
+    is_of_c: bool,
+) -> Result<(), Failure> {
+    for index in indexes {
+        match session.execute(&format!("REINDEX main.{}", quoted(&index.name))) {
+            Ok(()) => log::warn!(
+                "{name}: rebuilding the index {:?}, whose table fails the integrity check with this SQLite",
+                index.name
+            ),
+            Err(error) if error.is_duplicate() && index.is_of_constraint() => {
+                constraints::to_indexes(session, &index.table)?;
+                let mut renamed = computed(session, is_of_c)?;
+                renamed.retain(|it| it.table == index.table && !it.is_of_constraint());
+                return rebuild_table(session, name, &renamed, is_of_c);
+            }
+            Err(error) if error.is_duplicate() => duplicates::allow(session, name, index)?,
+            Err(error) if error.is_about_the_statement() => {
+                log::warn!("{name}: cannot rebuild the index {:?}: {error}", index.name)
+            }
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(())
+}
+
+fn rebuild(session: &mut Session, name: &str, is_of_c: bool) -> Result<(), Failure> {
+    let indexes = computed(session, is_of_c)?;
     if indexes.is_empty() {
         return Ok(());
     }
@@ -125,17 +162,13 @@ fn rebuild(session: &mut Session, name: &str, is_of_c: bool) -> Result<(), Failu
         for of_table in indexes.chunk_by(|one, other| one.table == other.table) {
             let table = quoted(&of_table[0].table);
             // The check fails if any of the table's indexes needs a function that the node lacks.
-            if session.query(&format!("PRAGMA main.integrity_check({table})")).is_ok_and(|it| it == [["ok"]]) {
+            if session
+                .query(&format!("PRAGMA main.integrity_check({table})"))
+                .is_ok_and(|it| it == [["ok"]])
+            {
                 continue;
             }
-            for index in of_table {
-                match session.execute(&format!("REINDEX main.{}", quoted(&index.name))) {
-                    Ok(()) => log::warn!("{name}: rebuilding the index {:?}, whose table fails the integrity check with this SQLite", index.name),
-                    Err(error) if error.is_duplicate() => duplicates::allow(session, name, index)?,
-                    Err(error) if error.is_about_the_statement() => log::warn!("{name}: cannot rebuild the index {:?}: {error}", index.name),
-                    Err(error) => return Err(error),
-                }
-            }
+            rebuild_table(session, name, of_table, is_of_c)?;
         }
         // Whenever SQLite writes the header, it records its version there.
         let [[version]] = &session.query::<1>("PRAGMA main.user_version")?[..] else {

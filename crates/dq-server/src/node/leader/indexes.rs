@@ -1,21 +1,23 @@
 //! Decides when a database's indexes have to be [checked](crate::io::indexes), and holds its SQL clients back meanwhile.
 //!
-//! SQLite records its version whenever it writes a database's header, and the check ends with such a write. So a leader
-//! with the same SQLite as its predecessor has nothing to do. A database that an application writes with a SQLite of its
+//! A database's header [says](IndexedBy) whose SQLite has computed them, and the check ends with a write of that header. So a
+//! leader with the same SQLite as its predecessor has nothing to do. A database that an application writes with a SQLite of its
 //! own is left alone, since its indexes have to match that one.
 //!
-//! A check is due when a SQL client opens the database. Those of C dqlite are also checked as soon as its last member is gone,
-//! because a node that joins later cannot tell which they are.
+//! Only C dqlite's commits do not record this. Each node recognises them in its log, and the next leader records them. A check is
+//! due when a SQL client opens the database. Those of C dqlite are also checked as soon as its last member is gone.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use bytes::Bytes;
 use dq_raft::SnapshotMeta;
+use dq_vfs::{Page, PageNo, WriteSet};
 use dq_wire::Role;
-use dq_wire::sqlite_header::UNCHECKED_VERSION;
+use dq_wire::sqlite_header::{IndexedBy, SQLITE_VERSION};
 
-use crate::node::databases::{EMPTY_BASE, FINGERPRINT_TAG};
+use super::head::Head;
+use crate::node::databases::{Database, EMPTY_BASE, FINGERPRINT_TAG};
 use crate::node::request::open::OpenRequest;
 use crate::node::{Output, Replica};
 
@@ -84,7 +86,69 @@ pub(crate) fn is_snapshot_of_c(snapshot: &SnapshotMeta) -> bool {
     snapshot.timestamp > 100
 }
 
+fn with_header(page: &Page, indexed_by: IndexedBy) -> Page {
+    let mut bytes = *page.bytes();
+    indexed_by.store(&mut bytes);
+    Page::copy_from(&bytes)
+}
+
+impl Database {
+    fn indexed_by(&self) -> IndexedBy {
+        match IndexedBy::of(self.committed.sqlite_version()) {
+            // A snapshot of C dqlite has all databases, also those that it has not written.
+            IndexedBy::Application => IndexedBy::Application,
+            _ if self.is_last_written_by_c => IndexedBy::CDqlite,
+            recorded => recorded,
+        }
+    }
+}
+
 impl Replica {
+    /// Records in a commit's header that it is a node's SQLite that has just put its version there.
+    pub(crate) fn record_own_sqlite(&self, write_set: &mut WriteSet) {
+        if let Some((_, page)) = write_set.pages.iter_mut().find(|(no, _)| *no == PageNo(1))
+            && page.bytes()[SQLITE_VERSION..][..4] == dq_vfs::sqlite_version().to_be_bytes()
+        {
+            *page = with_header(page, IndexedBy::Node(self.settings.sqlite_version));
+        }
+    }
+
+    /// Records in their headers which databases C dqlite has written, before this leader serves its first client.
+    pub(crate) fn record_databases_of_c(&mut self) {
+        let Some(leader) = &mut self.leadership.leader else {
+            return;
+        };
+        // This node still knows them, and the next leader tries again.
+        if !self.settings.checks_indexes || self.raft.driver.is_out_of_space() {
+            return;
+        }
+        let of_c = self.databases.by_name.iter().filter(|(_, it)| {
+            it.indexed_by() == IndexedBy::CDqlite
+                && IndexedBy::of(it.committed.sqlite_version()) != IndexedBy::CDqlite
+                && !it.committed.holds_nothing()
+        });
+        for (name, base) in
+            Vec::from_iter(of_c.map(|(name, it)| (name.clone(), it.committed.clone())))
+        {
+            let Ok(Some(first)) = base.try_read(&name, PageNo(1)) else {
+                continue;
+            };
+            let write_set = WriteSet {
+                base: base.number(),
+                page_count: base.page_count(),
+                pages: vec![(PageNo(1), with_header(first, IndexedBy::CDqlite))],
+                delete_database: false,
+            };
+            let head = leader.heads.entry(name.clone()).or_insert(Head::new(base));
+            if head
+                .publish(&write_set, self.databases.next_version())
+                .is_ok()
+            {
+                leader.pipeline.executed(&name, 1);
+            }
+        }
+    }
+
     pub(crate) fn written_by_c(&self) -> WrittenByC {
         let databases = self.databases.by_name.iter();
         let of_c = databases.filter(|(_, it)| it.is_last_written_by_c);
@@ -98,21 +162,6 @@ impl Replica {
             if let Some(database) = self.databases.by_name.get_mut(name) {
                 database.is_last_written_by_c |= database.committed.sqlite_version() == *version;
             }
-        }
-    }
-
-    /// Once this node hears a member that runs C dqlite, takes every other version in a header for that of C dqlite. The node may
-    /// have joined with a snapshot of dq, which does not say who has written what.
-    pub(crate) fn suspect_c_dqlite(&mut self) {
-        if !self.raft.members.has_heard_c_last
-            || std::mem::replace(&mut self.databases.suspects_c, true)
-        {
-            return;
-        }
-        for database in self.databases.by_name.values_mut() {
-            let is_foreign =
-                ![0, dq_vfs::sqlite_version()].contains(&database.committed.sqlite_version());
-            database.is_last_written_by_c |= is_foreign && !database.has_page_clients;
         }
     }
 
@@ -136,8 +185,7 @@ impl Replica {
         };
         let mut rest = (self.databases.by_name).range::<Bytes, _>((after, Bound::Unbounded));
         let next = rest.find(|(name, it)| {
-            it.is_last_written_by_c
-                && it.committed.sqlite_version() > 0
+            it.indexed_by() == IndexedBy::CDqlite
                 && !it.committed.holds_nothing()
                 && progress(name).is_none()
         });
@@ -166,24 +214,25 @@ impl Replica {
         let (Some(database), Some(leader)) = (database, self.leadership.serving()) else {
             return false;
         };
-        let written_by = database.committed.sqlite_version();
-        // Any other version may be that of an application, unless the log or the snapshot shows that C dqlite has written it.
-        let is_of_node = self.settings.sqlite_versions.contains(&written_by);
-        let has_changed = written_by == UNCHECKED_VERSION
-            || is_of_node
-                && written_by != dq_vfs::sqlite_version()
-                && database.page_commit_at.is_none();
+        // A page client of an earlier release may have written without changing the header.
+        let is_other =
+            |version| version != self.settings.sqlite_version && database.page_commit_at.is_none();
+        let has_changed = match database.indexed_by() {
+            IndexedBy::Application => false,
+            IndexedBy::CDqlite => true,
+            IndexedBy::Node(version) => is_other(version),
+            IndexedBy::Unstated(version) => {
+                is_other(version) && self.settings.sqlite_versions.contains(&version)
+            }
+        };
         let is_due = match leader.index_checks.get(&opening.name) {
             Some(it) if it.progress == Progress::Rebuilding => return true,
             Some(it) if it.progress == Progress::Failed => self.now >= it.began + RETRY_MS,
             Some(it) if it.schema == database.committed.schema_id() => false,
-            _ => {
-                (has_changed || database.is_last_written_by_c && written_by > 0)
-                    && !database.committed.holds_nothing()
-            }
+            _ => has_changed && !database.committed.holds_nothing(),
         };
         if is_due {
-            let is_of_c = database.is_last_written_by_c || written_by == UNCHECKED_VERSION;
+            let is_of_c = database.indexed_by() == IndexedBy::CDqlite;
             self.start_index_check(&opening.name, true, is_of_c);
         }
         is_due

@@ -46,6 +46,8 @@ pub(crate) struct LargeTransaction {
     /// The job that ran it, minus its write set. `None` if a page client has sent it.
     finished: Option<Finished>,
     write_set: WriteSet,
+    /// It fits into the log's preallocated space, or the disk has been measured since it arrived.
+    is_measured: bool,
     /// The number of chunks applied so far.
     chunks: u32,
     /// The number of pages in those chunks.
@@ -76,6 +78,12 @@ fn header(frames: &Frames) -> Vec<u8> {
 }
 
 impl Leadership {
+    pub(crate) fn space_measured(&mut self) {
+        for large in self.leader.iter_mut().flat_map(|it| &mut it.large) {
+            large.is_measured = true;
+        }
+    }
+
     fn pop_large(&mut self) -> Option<LargeTransaction> {
         self.leader.as_mut()?.large.pop_front()
     }
@@ -123,6 +131,7 @@ impl Replica {
             database: session.database.clone(),
             session: finished.session,
             finished: Some(finished),
+            is_measured: !self.settings.needs_measurement(write_set.pages.len()),
             write_set,
             chunks: 0,
             applied: 0,
@@ -148,12 +157,18 @@ impl Replica {
             database: session.database.clone(),
             session: session.serial,
             finished: None,
+            is_measured: !self.settings.needs_measurement(write_set.pages.len()),
             write_set,
             chunks: 0,
             applied: 0,
             proposed: None,
         });
         None
+    }
+
+    /// Returns whether a commit waits for the next [host report](Replica::set_host).
+    pub fn awaits_measurement(&self) -> bool {
+        (self.leadership.leader.iter()).any(|leader| leader.large.iter().any(|it| !it.is_measured))
     }
 
     fn needs_chunks(&self, write_set: &WriteSet) -> bool {
@@ -179,6 +194,9 @@ impl Replica {
         };
         if leader.bulk.covers(&session.database, write_set) {
             return false;
+        }
+        if self.settings.needs_measurement(write_set.pages.len()) {
+            return true;
         }
         // Smaller transactions could otherwise keep the budget from ever having room for the one that waits.
         let waits_for_room =
@@ -225,11 +243,22 @@ impl Replica {
         let is_whole = is_first && !self.needs_chunks(&large.write_set);
         let left = pages - large.applied;
         let count = left.min((self.settings.chunk_bytes / PAGE_SIZE).max(1));
-        if let Verdict::Refuse(reason) = self.ask_gate_by_id(id, Attempt::Commit { shrinks: false })
-        {
-            let (id, size) = (self.settings.id, (pages * PAGE_SIZE) >> 20);
-            log::warn!("node {id}: aborted a transaction of {size} MiB because the disk is full");
-            return self.refuse_large(reason);
+        let is_measured = large.is_measured;
+        let attempt = if is_first {
+            Attempt::Large { pages, is_measured }
+        } else {
+            Attempt::Commit { shrinks: false }
+        };
+        match self.ask_gate_by_id(id, attempt) {
+            Verdict::Go => {}
+            Verdict::Wait(_) => return,
+            Verdict::Refuse(reason) => {
+                let (id, size) = (self.settings.id, (pages * PAGE_SIZE) >> 20);
+                log::warn!(
+                    "node {id}: aborted a transaction of {size} MiB because the disk is full"
+                );
+                return self.refuse_large(reason);
+            }
         }
         if is_whole {
             return self.publish_whole();

@@ -121,6 +121,7 @@ impl Replica {
         }
         let waiting = std::mem::take(&mut leader.awaiting_start);
         self.raft.correct_address(self.now, &self.settings);
+        self.record_databases_of_c();
         for id in waiting {
             self.sessions.wake_by_id(id);
         }

@@ -184,7 +184,6 @@ impl Replica {
                     self.raft
                         .receive(self.now, &from, *identity, message)
                         .map_err(StreamError::Rejected)?;
-                    self.suspect_c_dqlite();
                 }
                 Received::Snapshot {
                     term,

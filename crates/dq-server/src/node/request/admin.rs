@@ -244,7 +244,7 @@ impl Replica {
     }
 
     /// Handles STATUS: reports the version, last log index, database size, URL, disk trouble, silent members, whether
-    /// the node can vote, the id of the client's connection, C dqlite's databases, and the node's report.
+    /// the node can vote, the id of the client's connection, and the node's report.
     pub(crate) fn send_status(&mut self, conn: &mut Conn) {
         let names = [
             &b"version"[..],
@@ -256,13 +256,8 @@ impl Replica {
             b"silent",
             b"votes",
             b"connection",
-            b"of_c_dqlite",
             b"report",
         ];
-        // Not in the report, which is passed on to users who may not see these names.
-        let of_c = self.written_by_c().into_keys();
-        let of_c = of_c.filter(|name| conn.access.allows(Right::Read(name)));
-        let of_c = Vec::from_iter(of_c.flat_map(|name| name.into_iter().chain([0])));
         let report = self.report(conn).write();
         let leader = self.leadership.leader.as_ref();
         let silent = leader.map(|leader| {
@@ -285,7 +280,6 @@ impl Replica {
             text_or_null(silent.as_deref()),
             ValueRef::Integer(i64::from(!self.raft.driver.has_lost_log())),
             ValueRef::Integer(conn.id as i64),
-            ValueRef::Blob(&of_c),
             ValueRef::Blob(&report),
         ]);
         self.send(conn, vec![rows.finish(RowsEnd::Done).into()], false);

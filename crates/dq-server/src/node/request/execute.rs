@@ -162,6 +162,8 @@ impl Replica {
         };
         if !conn.access.allows(Right::Admin) {
             handle.db().forbid_replacement();
+        } else if session.is_checker {
+            handle.db().allow_writable_schema();
         }
         let locked = self.leadership.head(&session.database);
         let locked = locked.filter(|head| head.lock.is_held_by(conn.id));
@@ -225,7 +227,10 @@ impl Replica {
     }
 
     /// Handles the outcome of a job.
-    pub(crate) fn finished(&mut self, conn: &mut Conn, finished: Finished) {
+    pub(crate) fn finished(&mut self, conn: &mut Conn, mut finished: Finished) {
+        for write_set in &mut finished.write_sets {
+            self.record_own_sqlite(write_set);
+        }
         let Some(finished) = self.take_large(conn, finished) else {
             return;
         };

@@ -257,7 +257,7 @@ impl Replica {
                 }
                 .encode(&mut bytes);
             }
-            Outcome::Rows { messages, done } => {
+            Outcome::Rows { messages, done, .. } => {
                 bytes = messages;
                 last = done;
             }
@@ -296,8 +296,12 @@ impl Replica {
     }
 
     /// Holds a job's response back until it is safe to send.
-    pub(crate) fn hold_response(&mut self, conn: &mut Conn, name: &Bytes, outcome: Outcome) {
+    pub(crate) fn hold_response(&mut self, conn: &mut Conn, name: &Bytes, mut outcome: Outcome) {
         let has_failed = matches!(outcome, Outcome::Failed { .. });
+        let held = match &mut outcome {
+            Outcome::Rows { held, .. } => std::mem::take(held),
+            _ => Default::default(),
+        };
         let Some(reply) = self.reply(conn, name, outcome) else {
             return ruled_out("a job that is postponed has no response to hold");
         };
@@ -323,7 +327,7 @@ impl Replica {
         }
         request.state = State::AwaitingCommit {
             version: wait.version,
-            response: vec![reply.bytes.into()],
+            response: vec![held.attach_to(reply.bytes)],
             then: request.state.take_work().filter(|_| !last),
         };
         let is_writing = transaction.is_writing();
