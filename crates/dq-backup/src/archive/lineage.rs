@@ -75,11 +75,25 @@ impl Lineage {
         let foreign = Vec::from_iter(backups.extract_if(.., |it| last.is_foreign(it)));
         let tick = runs.end(store)?.map(|(tick, _)| tick.time);
         let end = tick.max(backups.last().map(|(entry, _)| entry.time.into()));
-        let successor = match (last.successor(store, &runs)?, end) {
-            (Some(run), _) => runs.tenures.get(&run).cloned(),
-            (None, Some(end)) => (last.possible_successor(store, &foreign, end)?)
-                .and_then(|(_, it)| it.owner.clone()),
-            (None, None) => return Ok(Lineage::default()),
+        let recorded = last.successor(store, &runs)?;
+        // The successor may have had one of its own.
+        let end = match recorded {
+            Some(run) => end.max(run.ticks(store, 0..=LAST)?.pop().map(|it| it.position.time)),
+            None => end,
+        };
+        let Some(end) = end else {
+            return Ok(Lineage::default());
+        };
+        let successor = match last.possible_successor(store, &foreign, end)? {
+            Some((first, origin)) => {
+                log::warn!(
+                    "{store} has no dq-cluster, so the backups from {} on count, although they do not record that they continue \
+                     the earlier ones: to restore one of those, name it",
+                    first.name()
+                );
+                origin.owner.clone()
+            }
+            None => recorded.and_then(|run| runs.tenures.get(&run).cloned()),
         };
         successor.map_or(Ok(last), |it| Lineage::of(store, Some(it)))
     }
