@@ -233,6 +233,29 @@ impl<'c> Cluster<'c> {
         list_databases(&mut self.connect()?, |name, _| name.to_vec())
     }
 
+    /// Returns the databases whose indexes C dqlite has computed, if a leader on 0.11 has yet to check them. Later ones say so in
+    /// the headers.
+    ///
+    /// # Errors
+    /// Fails if there is no leader.
+    #[doc(hidden)]
+    pub fn databases_of_c_dqlite(&self) -> Result<Vec<Vec<u8>>> {
+        let mut found = Vec::new();
+        let result = rows(&mut self.connect()?, &Request::Status, |names, row| {
+            for (name, value) in names.iter().zip(row) {
+                if let (b"of_c_dqlite", ValueRef::Blob([list @ .., 0])) = (*name, value) {
+                    found.extend(list.split(|byte| *byte == 0).map(<[u8]>::to_vec));
+                }
+            }
+            Ok(())
+        });
+        match if_supported(result) {
+            // A proxy refuses the request.
+            Err(error) if error.sqlite_code().is_none() => Err(error),
+            _ => Ok(found),
+        }
+    }
+
     /// Returns the status of the node at `address`, or `None` if it runs C dqlite, which does not report one.
     ///
     /// # Errors

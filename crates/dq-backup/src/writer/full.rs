@@ -51,6 +51,8 @@ impl Scheduler {
             return Ok(false);
         }
         self.delete_interrupted(&entries);
+        // Before the state is taken, since the leader may check them in between.
+        let of_c = context.source.databases_of_c()?;
         // Only now, so that a store that does not respond pins no pages.
         let (position, index, versions) = match self
             .ticker
@@ -78,6 +80,7 @@ impl Scheduler {
         (files.manifest.index, files.manifest.owner) = (index, context.ownership.tenure());
         let bytes = size(&versions);
         let corrupt = self.write(&mut files, versions)?;
+        files.mark_as_of_c(&of_c);
         if !corrupt.is_empty() {
             entry.state = State::Corrupt;
         }

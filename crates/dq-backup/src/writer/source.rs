@@ -53,6 +53,11 @@ pub(crate) trait Source: Send + Sync {
 
     fn owner(&self) -> Result<Owner>;
 
+    /// Returns the databases whose indexes C dqlite has computed, and that the leader has yet to check.
+    fn databases_of_c(&self) -> Result<Vec<Vec<u8>>> {
+        Ok(Vec::new())
+    }
+
     /// Returns the options of the other members, if this writer is one.
     fn others(&self) -> Result<Others> {
         Ok(Others::default())
@@ -172,6 +177,10 @@ impl Source for Local {
     fn owner(&self) -> Result<Owner> {
         let cluster = self.meter.cluster_id().ok_or(SILENT)?;
         Ok(Owner::new(cluster, self.pool.cluster().members()?))
+    }
+
+    fn databases_of_c(&self) -> Result<Vec<Vec<u8>>> {
+        Ok(self.pool.cluster().databases_of_c_dqlite()?)
     }
 
     fn others(&self) -> Result<Others> {

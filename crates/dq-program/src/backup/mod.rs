@@ -157,7 +157,8 @@ impl Backup {
                 .collect(),
             names => names.iter().map(|name| name.clone().into_bytes()).collect(),
         };
-        let of_c = source.of_c(&listed);
+        // Before they are read, since the leader may check them in between.
+        let of_c = source.of_c(&listed)?;
         let mut directory = BackupDir::create(&self.path)?;
         let (mut written, mut corrupt, mut unread) = (0, 0, Vec::new());
         for name in &listed {
@@ -332,16 +333,16 @@ impl Opened {
         }
     }
 
-    /// Returns the databases that C dqlite has written, and whose headers do not say so because no dq node has led since.
-    fn of_c(&self, listed: &[Vec<u8>]) -> Vec<Vec<u8>> {
-        match self {
+    /// Returns the databases whose indexes C dqlite has computed. If it leads, those are all of the listed ones.
+    fn of_c(&self, listed: &[Vec<u8>]) -> Result<Vec<Vec<u8>>> {
+        Ok(match self {
             Opened::Cluster(cluster) => match cluster.database_names() {
                 // Only dq can list its databases.
                 Err(error) if error.kind() == ErrorKind::Protocol => listed.to_vec(),
-                _ => Vec::new(),
+                _ => cluster.databases_of_c_dqlite()?,
             },
             Opened::Directory(contents, _) => contents.of_c.clone(),
-        }
+        })
     }
 
     fn names(&self) -> Result<Vec<Vec<u8>>> {

@@ -274,7 +274,10 @@ impl Source {
                 IndexedBy::Application => false,
                 IndexedBy::CDqlite => true,
                 // Any program may have written to a plain file since.
-                IndexedBy::Node(_) => self.provenance != Provenance::Unknown,
+                // With the same SQLite, the index that differs is an application's, in a database that SQL clients write too.
+                IndexedBy::Node(version) => {
+                    self.provenance != Provenance::Unknown && version != dq_vfs::sqlite_version()
+                }
                 IndexedBy::Unstated(_) => self.provenance == Provenance::CDqlite,
             }
     }

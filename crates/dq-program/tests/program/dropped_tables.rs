@@ -294,14 +294,14 @@ fn random_migrations_commit_unless_they_leave_an_orphan() {
     assert!(outcomes.iter().all(|count| *count > 30), "{outcomes:?}");
 }
 
-/// Prints the CPU time of dropping a chain of 2,000 tables in one transaction, as a multiple of SQLite's with foreign keys on.
+/// Prints the CPU time of dropping a tree of 2,000 tables in one transaction, as a multiple of SQLite's with foreign keys on.
 #[test]
 #[ignore = "a benchmark"]
 fn dropping_many_tables_benchmark() {
     let create = String::from_iter((0..2000).map(|n: u32| {
         format!(
             "CREATE TABLE t{n} (id INTEGER PRIMARY KEY, r REFERENCES t{} ON DELETE CASCADE); INSERT INTO t{n} VALUES (1, 1);",
-            n.saturating_sub(1)
+            n / 2
         )
     }));
     let mut drops = Vec::from_iter((0..2000).map(|n| format!("DROP TABLE t{n};")));
@@ -334,5 +334,33 @@ fn dropping_many_tables_benchmark() {
             dq / plain
         );
         drops.reverse();
+    }
+}
+
+#[test]
+fn rebuild_hides_no_new_orphan_of_another_key() {
+    let server = testutil::single(&[]);
+    let mut db = testutil::pool([&server], "db").get().expect("a connection");
+    let deferred = "DEFERRABLE INITIALLY DEFERRED";
+    let setup = format!(
+        "PRAGMA foreign_keys = OFF; CREATE TABLE p (id INTEGER PRIMARY KEY); CREATE TABLE c (p REFERENCES p {deferred}); \
+         INSERT INTO p VALUES (1); INSERT INTO c VALUES (1); CREATE TABLE u (id INTEGER PRIMARY KEY); \
+         CREATE TABLE o (u REFERENCES u {deferred}); INSERT INTO o VALUES (77); PRAGMA foreign_keys = ON"
+    );
+    db.execute_batch(&setup).expect("valid");
+    let attach = format!(
+        "ATTACH '' AS s; CREATE TABLE s.a (id INTEGER PRIMARY KEY, up REFERENCES a {deferred}); DELETE FROM o"
+    );
+    for (before, fault) in [
+        ("DELETE FROM u", "UPDATE o SET u = 88"),
+        (&attach, "INSERT INTO s.a VALUES (1, 2)"),
+    ] {
+        db.execute_batch(before).expect("valid");
+        let rebuild = "BEGIN; DROP TABLE p; CREATE TABLE p (id INTEGER PRIMARY KEY); INSERT INTO p VALUES (1)";
+        db.execute_batch(&format!("{rebuild}; {fault}"))
+            .expect("the keys are deferred");
+        let error = db.execute("COMMIT", ()).expect_err(fault);
+        assert_contains!(error.message(), "FOREIGN KEY constraint failed");
+        db.execute("ROLLBACK", ()).expect("it is still open");
     }
 }

@@ -171,6 +171,7 @@ fn constraint_with_duplicates_gives_the_right_rows_and_comes_back() {
         ("", ""),
         ("PRIMARY KEY", ""),
         ("PRIMARY KEY", "WITHOUT ROWID"),
+        ("PRIMARY KEY DESC", "WITHOUT ROWID"),
     ] {
         let table = format!(
             "CREATE TABLE fee (s AS (sign(n)) UNIQUE, n {key}, tag UNIQUE ON CONFLICT IGNORE COLLATE NOCASE, \
@@ -217,4 +218,23 @@ fn constraint_with_duplicates_gives_the_right_rows_and_comes_back() {
             db.execute("INSERT INTO fee VALUES (5, 'e')", ()),
         );
     }
+}
+
+#[test]
+fn foreign_key_to_a_constraint_with_duplicates_says_how_to_repair_it() {
+    let schema = "CREATE TABLE fee (s AS (sign(n)) UNIQUE, n); CREATE TABLE c (s REFERENCES fee (s)); INSERT INTO fee VALUES (2), (3)";
+    let server = node_with(EARLIER, schema);
+    let db = pool([&server], "db");
+    let error = db
+        .execute("DELETE FROM fee WHERE n = 3", ())
+        .expect_err("the key has no unique index");
+    dq_blackbox::assert_contains!(
+        error.message(),
+        "PRAGMA foreign_keys = OFF",
+        "dq_sqlite_autoindex_fee_1",
+        "HAVING count(*) > 1"
+    );
+    db.run("PRAGMA foreign_keys = OFF; DELETE FROM fee WHERE n = 3");
+    wait_for_log(TIMEOUT, &server, "has no more duplicates");
+    db.run("INSERT INTO c VALUES (1)");
 }

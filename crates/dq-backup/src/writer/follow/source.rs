@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use dq_client::internals::Roster;
 use dq_client::internals::pages::{Observer, PageClient};
-use dq_client::{Config, Pool};
+use dq_client::{Cluster, Config, Pool};
 use dq_os::lock;
 use dq_raft::log::identity::ClusterId;
 use dq_server::internals::metrics::BackupMetrics;
@@ -177,6 +177,10 @@ impl Source for RemoteSource {
 
     fn owner(&self) -> Result<Owner> {
         self.with_leader(|_, leader| owner(leader))
+    }
+
+    fn databases_of_c(&self) -> Result<Vec<Vec<u8>>> {
+        Ok(Cluster::new(self.config.clone(), self.roster.clone()).databases_of_c_dqlite()?)
     }
 
     fn leases(&self) -> Result<Pool> {

@@ -11,7 +11,7 @@
 //!
 //! SQLite does not check foreign keys, but counts violations as rows come and go. The orphans of such a drop are missing from that
 //! count, so it goes wrong where they meet their parents again. So later drops run with foreign keys off too, and the
-//! commit checks each key that the count may have missed, and then clears it. Any other drop runs as in SQLite.
+//! commit checks each key that the count may have missed, and clears it if none has an orphan. Any other drop runs as in SQLite.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -33,7 +33,7 @@ pub(in crate::exec) struct Drops {
     done: Vec<Dropped>,
     /// What those drops have left to check, by schema.
     schemas: BTreeMap<Vec<u8>, Affected>,
-    /// The keys as the last statement has left them, if that was a drop. Listing them for each of many drops takes quadratic time.
+    /// The keys as the last drop has left them, unless they may have changed since. Listing them for each of many drops takes quadratic time.
     listed: Option<Listed>,
     /// The drop that is running, with foreign keys off. It is the last of `done`.
     is_running: bool,
@@ -104,10 +104,13 @@ impl Drops {
             return Ok(());
         }
         let (actions, sql) = (prepared.stmt.actions(), prepared.stmt.sql());
-        let listed = self.listed.take();
         if prepared.is_drop {
-            self.begin_drop(db, sql, listed)
-        } else if actions.inserts && !actions.changes_schema {
+            return self.begin_drop(db, sql);
+        }
+        self.listed.take_if(|_| {
+            actions.changes_schema || actions.controls_savepoint || actions.controls_transaction
+        });
+        if actions.inserts && !actions.changes_schema {
             self.check_insert(db, sql)
         } else if actions.controls_transaction && !actions.begins && !actions.rolls_back {
             self.check_commit(db)
@@ -171,10 +174,15 @@ impl Drops {
         self.schemas.retain(|_, it| it.first < position);
     }
 
-    fn begin_drop(&mut self, db: &mut Db, sql: &[u8], before: Option<Listed>) -> Result<(), Error> {
-        let Some(table) = db.target_table(sql)?.filter(|_| db.has_foreign_keys()) else {
+    fn begin_drop(&mut self, db: &mut Db, sql: &[u8]) -> Result<(), Error> {
+        // Dropping anything but a table leaves the keys as they are.
+        let Some(table) = db.target_table(sql)? else {
             return Ok(());
         };
+        let before = self.listed.take();
+        if !db.has_foreign_keys() {
+            return Ok(());
+        }
         let mut listed = Listed {
             dropped: table.clone(),
             keys: None,
@@ -369,7 +377,8 @@ impl Drops {
                 match key.orphans(db, schema) {
                     Err(Error { code: ERROR, .. }) if limit == UNCOUNTED && is_only() => {}
                     Ok(count) if count > allowed => return Err(key.violation(&self.done[by].table)),
-                    count => _ = count?,
+                    // With earlier orphans, the same number may hide a new one, which only SQLite has counted.
+                    count => has_checked_all &= count? == 0,
                 }
             }
         }
@@ -377,7 +386,9 @@ impl Drops {
             has_checked_all &=
                 self.schemas.contains_key(schema) || foreign_keys(db, schema, b"")?.is_empty();
         }
-        if has_checked_all {
+        let attached =
+            b"SELECT count(*) FROM pragma_database_list WHERE name NOT IN ('main', 'temp')";
+        if has_checked_all && number(db, attached, &[])? == 0 {
             // Turning this off clears SQLite's count of all deferred violations.
             number(db, b"PRAGMA defer_foreign_keys = OFF", &[])?;
             if defers_all {

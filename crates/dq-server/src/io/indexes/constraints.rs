@@ -1,7 +1,7 @@
 //! Turns a table's UNIQUE constraints into indexes, and back.
 //!
 //! The index of a constraint cannot be dropped, and SQLite stops at its first match. So while it has [duplicates](super::duplicates),
-//! it has to be an index of its own. The pages stay as they are, and only `sqlite_schema` changes. Each constraint's text is kept
+//! it has to be an index of its own. That takes an edit of `sqlite_schema`. Each constraint's text is kept
 //! as the name of an empty constraint, which is valid both for a column and for a table.
 
 use std::ops::Range;
@@ -26,14 +26,14 @@ pub(super) fn to_indexes(session: &mut Session, table: &str) -> Result<(), Failu
         FROM pragma_index_list({name}) i WHERE origin = 'u'"#
     ))?;
     let mut script = String::new();
-    for [index, columns] in indexes {
+    for [index, columns] in &indexes {
         let new = format!("{PREFIX}{index}");
         let sql = format!(
             "CREATE UNIQUE INDEX {} ON {} ({columns})",
             quoted(&new),
             quoted(table)
         );
-        script += &rename(&literal(&index), &new, &literal(&sql));
+        script += &rename(&literal(index), &new, &literal(&sql));
     }
     // SQLite numbers the indexes of constraints, and only that of the primary key is left.
     script += &rename(
@@ -41,7 +41,19 @@ pub(super) fn to_indexes(session: &mut Session, table: &str) -> Result<(), Failu
         &format!("sqlite_autoindex_{table}_1"),
         "NULL",
     );
-    edit(session, table, &hide(&definition), &script)
+    edit(session, table, &hide(&definition), &script)?;
+    // In a table without rowid, a constraint's index ignores the DESC of the primary key, and an ordinary one does not.
+    for [index, _] in indexes {
+        match session.execute(&format!(
+            "REINDEX main.{}",
+            quoted(&format!("{PREFIX}{index}"))
+        )) {
+            // The caller deals with these.
+            Err(error) if error.is_duplicate() || error.is_about_the_statement() => {}
+            rebuilt => rebuilt?,
+        }
+    }
+    Ok(())
 }
 
 /// Undoes [`to_indexes`], once all of those indexes are unique.

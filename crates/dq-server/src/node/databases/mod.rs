@@ -37,6 +37,8 @@ const CORRUPTION_CODES: [u64; 2] = [11, 26];
 pub(crate) struct DatabaseRegistry {
     pub(crate) vfs: Arc<Vfs>,
     pub(crate) by_name: BTreeMap<Bytes, Database>,
+    /// Whether they have been searched for those of C dqlite, since a member was heard to run it.
+    pub(crate) suspects_c: bool,
     /// The index of the last applied entry. While Raft's effects are being processed, the driver may be ahead of it.
     pub(crate) applied: u64,
     /// The chunked transaction that is partly applied, if any.
@@ -74,6 +76,7 @@ impl DatabaseRegistry {
         let mut node = DatabaseRegistry {
             vfs,
             by_name: BTreeMap::new(),
+            suspects_c: false,
             applied: 0,
             unfinished: Unfinished::default(),
             unannounced: BTreeMap::new(),

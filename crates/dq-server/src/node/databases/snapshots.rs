@@ -195,6 +195,7 @@ impl Replica {
             self.loaded_snapshot_of_c();
         }
         self.recall_written_by_c(&of_c);
+        self.databases.suspects_c = false;
         self.databases.unfinished = Unfinished::default();
         self.sessions.stats.counters.snapshots_installed += 1;
         self.databases.applied = meta.index;

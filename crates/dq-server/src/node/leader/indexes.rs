@@ -165,6 +165,20 @@ impl Replica {
         }
     }
 
+    /// Once this node hears a member that runs C dqlite, takes any other version in a header that does not say whose it is for that
+    /// of C dqlite. The node may have joined with the snapshot of a leader on 0.11, which has not recorded that.
+    pub(crate) fn suspect_c_dqlite(&mut self) {
+        if !self.raft.members.has_heard_c_last
+            || std::mem::replace(&mut self.databases.suspects_c, true)
+        {
+            return;
+        }
+        for database in self.databases.by_name.values_mut() {
+            let is_foreign = matches!(database.indexed_by(), IndexedBy::Unstated(it) if it != self.settings.sqlite_version);
+            database.is_last_written_by_c |= is_foreign && !database.has_page_clients;
+        }
+    }
+
     /// Goes on with the [`Sweep`]. While a member runs C dqlite, it would spoil the indexes for that member.
     pub(crate) fn check_next_database_of_c(&mut self) {
         let leader = self.leadership.leader.as_mut();

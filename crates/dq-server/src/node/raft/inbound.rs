@@ -184,6 +184,7 @@ impl Replica {
                     self.raft
                         .receive(self.now, &from, *identity, message)
                         .map_err(StreamError::Rejected)?;
+                    self.suspect_c_dqlite();
                 }
                 Received::Snapshot {
                     term,
