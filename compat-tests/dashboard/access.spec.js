@@ -108,6 +108,7 @@ test("TLS works with a client's certificate, and its rights", async ({ cluster, 
   await using page = await browser.newPage({ ignoreHTTPSErrors: true, clientCertificates: [{ origin, certPath: file, keyPath: file }] });
   await page.goto(origin);
   await expect(page.locator("#members")).toContainText("leads");
+  await expect(page.locator("#backup")).not.toContainText("valid until");
   await run(page, "SELECT count(*) FROM t; DELETE FROM t");
   await expect(page.locator(".value")).toHaveText("0");
   await expect(page.locator("#outcome")).toContainText('missing write access to database "app"');

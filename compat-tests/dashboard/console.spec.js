@@ -105,7 +105,7 @@ for (const signal of ["SIGKILL", "SIGSTOP"]) {
   test(`after ${signal}, a write without a result may have been carried out`, async ({ cluster, page }) => {
     const node = await open(cluster, page);
     await submit(page, `INSERT INTO t VALUES (1); INSERT INTO t ${ENDLESS}`);
-    await expect(summaries(page)).toHaveText([/^1 row changed/, "Running…"]);
+    await expect(summaries(page)).toHaveText([/^1 row changed/, /^Running…/]);
     node.signal(signal);
     await expect(page.locator("#outcome")).toContainText("From statement 2 on, the script may have been carried out");
     await expect(button(page, "Run")).toBeEnabled();
@@ -115,7 +115,7 @@ for (const signal of ["SIGKILL", "SIGSTOP"]) {
 test("a lost query has changed nothing", async ({ cluster, page }) => {
   const node = await open(cluster, page);
   await submit(page, ENDLESS);
-  await expect(summaries(page)).toHaveText("Running…");
+  await expect(summaries(page)).toHaveText(/^Running…/);
   await node.kill();
   await expect(page.locator("#outcome")).toContainText("it has changed nothing");
 });
@@ -146,6 +146,7 @@ test("a running statement can be cancelled", async ({ cluster, page }) => {
     await expect(page.locator("#statements")).toContainText("count(*) FROM n");
     await button(page, "Cancel").click();
     await expect(page.locator("#outcome")).toContainText(outcome);
+    await expect(summaries(page).last()).toHaveText("Cancelled");
     await expect.poll(() => cluster.dq("statements", "--server", node.address, "--json")).toBe("[]\n");
     await expect(page.locator("#statements")).toContainText("No client");
   }
@@ -157,9 +158,9 @@ test("a cancelled write that waits for the lock is not carried out", async ({ cl
   const holder = await page.context().newPage();
   await holder.goto(node.url);
   await submit(holder, `BEGIN IMMEDIATE; ${ENDLESS}`);
-  await expect(summaries(holder)).toHaveText([/^Done/, "Running…"]);
+  await expect(summaries(holder)).toHaveText([/^Done/, /^Running…/]);
   await submit(page, "INSERT INTO t VALUES (1)");
-  await expect(summaries(page)).toHaveText("Running…");
+  await expect(summaries(page)).toHaveText(/^Running…/);
   await button(page, "Cancel").click();
   await expect(page.locator("#outcome")).toContainText(/Statement 1(?!.*carried out)/);
   await button(holder, "Cancel").click();
@@ -170,7 +171,7 @@ test("a cancelled write that waits for the lock is not carried out", async ({ cl
 test("a stopping node says so", async ({ cluster, page }) => {
   const node = await open(cluster, page);
   await submit(page, `INSERT INTO t ${ENDLESS}`);
-  await expect(summaries(page)).toHaveText("Running…");
+  await expect(summaries(page)).toHaveText(/^Running…/);
   node.signal("SIGTERM");
   await expect(page.locator("#outcome")).toContainText(/the node is stopping: (?!.*carried out)/);
 });
@@ -219,4 +220,62 @@ test("the list of tables follows the console", async ({ cluster, page }) => {
   await expect(page.locator("#tables td:first-child")).toHaveText(["t"]);
   await run(page, "DROP TABLE t; CREATE TABLE u (a)");
   await expect(page.locator("#tables td:first-child")).toHaveText(["u"]);
+});
+
+test("a write's result has the rows of triggers and foreign keys, and those that stay after an error", async ({ cluster, page }) => {
+  await open(cluster, page);
+  await cluster.sql("app", `CREATE VIEW v AS SELECT * FROM t; CREATE TRIGGER g INSTEAD OF INSERT ON v BEGIN INSERT INTO t VALUES (new.a); END;
+    CREATE TABLE p (a UNIQUE); CREATE TABLE c (a REFERENCES p (a) ON DELETE CASCADE);
+    INSERT INTO p VALUES (9); ${numbers(50)} INSERT INTO c SELECT 9 FROM n`);
+  await run(page, "INSERT INTO v VALUES (1), (2), (3); DELETE FROM p; INSERT OR FAIL INTO p VALUES (1), (2), (1)");
+  await expect(summaries(page)).toHaveText([/^3 rows changed through triggers/, /^1 row changed, and 50 more through/, /^Failed, but.* stored: 2 rows changed$/]);
+  for (const sql of ["INSERT INTO p VALUES (3), (1)", "BEGIN; INSERT OR FAIL INTO p VALUES (3), (1)"]) {
+    await run(page, sql);
+    await expect(summaries(page).last()).toHaveText("Failed");
+  }
+  expect(await cluster.sql("app", "SELECT group_concat(a) FROM p")).toBe("1,2");
+});
+
+test("what is not plain text is marked", async ({ cluster, page }) => {
+  await open(cluster, page);
+  await run(page, String.raw`SELECT 'a' || char(13, 10) || 'b', 'a\r' || char(10) || 'b', CAST(x'61ff62' AS TEXT), 'a' || char(0) || 'b'`);
+  const cells = await page.locator(".value").evaluateAll((all) => all.map((cell) => [cell.textContent, cell.querySelector("mark")?.textContent, cell.title]));
+  expect(cells).toEqual([["a\\r\nb", "\\r", "text"], ["a\\r\nb", undefined, "text"], ["a\\xffb", "\\xff", "text"], ["x'610062'", undefined, "blob or text"]]);
+});
+
+test("a setting that no statement uses gets a note", async ({ cluster, page }) => {
+  await open(cluster, page);
+  await run(page, "PRAGMA foreign_keys = OFF");
+  await expect(page.locator("#outcome")).toContainText("this setting has ended");
+  await run(page, "PRAGMA foreign_keys = OFF; SELECT 1");
+  await expect(page.locator("#outcome")).toBeEmpty();
+});
+
+test("a slow statement shows its time, and the chart says that it is beyond its scale", async ({ cluster, page }) => {
+  await open(cluster, page);
+  await submit(page, ENDLESS);
+  await expect(summaries(page)).toHaveText(/^Running… ([6-9]|\d\d) s/);
+  await button(page, "Cancel").click();
+  await expect(page.locator("#durations")).toContainText("≥5000");
+});
+
+test("a write during a failover runs once, and none runs without a majority", async ({ cluster, page }) => {
+  await open(cluster, page, 3);
+  const [leader, other] = cluster.nodes;
+  await submit(page, "SELECT 1");
+  await expect(page.locator(".value")).toHaveText("1");
+  await submit(page, `INSERT INTO t ${ENDLESS.replace("FROM n)", "FROM n WHERE i < 10000000)")}`);
+  await expect(summaries(page)).toHaveText(/^Running…|^1 row/);
+  await leader.kill();
+  await expect(summaries(page)).toHaveText(/^1 row changed/, { timeout: 90_000 });
+  expect(await count(cluster)).toBe("1");
+
+  await other.kill();
+  await expect(page.locator("#members .bad")).toHaveCount(2);
+  await expect(page.locator("#members")).not.toContainText("leads");
+  await submit(page, "INSERT INTO t VALUES (2)");
+  await expect(page.locator("#outcome")).toContainText("no leader");
+  other.start();
+  await expect(page.locator("#members")).toContainText("leads");
+  expect(await count(cluster)).toBe("1");
 });

@@ -108,3 +108,13 @@ test("the page works below a path, and loads nothing from elsewhere", async ({ c
   await expect(page.locator("#members")).toContainText("leads");
   expect(strays).toEqual([]);
 });
+
+test("of similar slow statements, the slowest keeps its values", async ({ cluster, page }) => {
+  const [node] = await cluster.start(1, "--slow-statement-ms", "1", "--statement-timeout", "3000");
+  const counting = (name, limit) => `${ENDLESS.replace("FROM n)", `FROM n LIMIT ${limit})`)} WHERE '${name}' NOT NULL`;
+  await expect(cluster.sql("app", counting("alice", 9e12))).rejects.toThrow();
+  await cluster.sql("app", counting("bob", 100_000));
+  await page.goto(node.url);
+  await expect(page.locator("#slow tr", { hasText: "alice" }).locator("td").nth(2)).toContainText("2");
+  await expect(page.locator("#slow")).not.toContainText("bob");
+});

@@ -140,7 +140,7 @@ fn changes_of_one_request_share_log_entries() {
     };
     let inserts: Vec<String> = (0..500).map(insert).collect();
     let response = run(&http, "/db/execute", &format!("[{}]", inserts.join(",")));
-    let failed = r#"{"error":"UNIQUE constraint failed: t.b (code 2067)"},{"last_insert_id":251,"rows_affected":1}"#;
+    let failed = r#"{"error":"UNIQUE constraint failed: t.b (code 2067)","error_v2":{"message":"UNIQUE constraint failed: t.b (code 2067)","sqlite":{"code":19,"extended_code":2067}}},{"last_insert_id":251,"rows_affected":1}"#;
     assert!(response.contains(failed), "the others stay: {response}");
     let pool = pool([&server], "app");
     assert_eq!(pool.number("SELECT count(*) FROM t"), 499);

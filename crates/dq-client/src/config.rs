@@ -12,6 +12,7 @@ use crate::gate::Gate;
 use crate::names::Names;
 use crate::pipe::{Entrance, Tunnel};
 use crate::pool::Pool;
+use crate::progress::Progress;
 use crate::retry::RetryPolicy;
 use crate::sql::{Script, pragma};
 use crate::store::NodeStore;
@@ -39,6 +40,7 @@ pub struct Config {
     pub(crate) fence: Option<Arc<Fence>>,
     pub(crate) entrance: Option<Arc<dyn Entrance>>,
     pub(crate) gate: Option<Arc<Gate>>,
+    pub(crate) progress: Option<Arc<Progress>>,
     pub(crate) tunnel: Option<Arc<dyn Tunnel>>,
     pub(crate) names: Names,
     pub(crate) is_lxd: bool,
@@ -66,6 +68,7 @@ impl Default for Config {
             fence: None,
             entrance: None,
             gate: None,
+            progress: None,
             tunnel: None,
             names: Names::default(),
             is_lxd: false,
@@ -257,6 +260,7 @@ impl Config {
             tls: self.tls.clone(),
             entrance: self.entrance.clone(),
             gate: self.gate.clone(),
+            progress: self.progress.clone(),
             tunnel: self.tunnel.clone(),
             names: self.names.clone(),
             ..Config::new()
@@ -267,6 +271,13 @@ impl Config {
     #[doc(hidden)]
     pub fn gate(mut self, gate: Arc<Gate>) -> Config {
         self.gate = Some(gate);
+        self
+    }
+
+    /// Reports to an embedded node what its clients have been told.
+    #[doc(hidden)]
+    pub fn progress(mut self, progress: Arc<Progress>) -> Config {
+        self.progress = Some(progress);
         self
     }
 

@@ -31,6 +31,7 @@ use crate::error::{Error, ErrorKind, Outcome, Result};
 use crate::gate::Gate;
 use crate::leader::watchdog::Watched;
 use crate::names::OldAddresses;
+use crate::progress::Progress;
 use crate::protocol::{Protocol, RawReply, Reply};
 use crate::roster::Greeting;
 use crate::stream::Stream;
@@ -69,6 +70,7 @@ pub(crate) struct Conn {
     receipt: Option<Resolve>,
     /// Set for a connection of an embedded node.
     gate: Option<Arc<Gate>>,
+    progress: Option<Arc<Progress>>,
     /// What the commits of its SQL session depend on.
     fence: Option<Box<Fence>>,
     /// TERMS is sent with the next request.
@@ -115,14 +117,15 @@ impl Interrupt {
         self.lock().generation
     }
 
-    /// Sends INTERRUPT if a request of this generation is in flight and has not been interrupted yet.
-    pub(crate) fn interrupt(&self, generation: u64) -> io::Result<()> {
+    /// Sends INTERRUPT if a request of this generation is in flight and has not been interrupted yet. `db` is its
+    /// argument. Returns whether there is such a request.
+    pub(crate) fn interrupt(&self, generation: u64, db: u64) -> io::Result<bool> {
         let mut state = self.lock();
         if state.generation == generation {
             state.is_cancelled = true;
-            state.interrupt()
+            state.interrupt(db).map(|()| state.busy)
         } else {
-            Ok(())
+            Ok(false)
         }
     }
 
@@ -176,12 +179,12 @@ impl InterruptState {
         (&*self.stream).write_all(&out)
     }
 
-    fn interrupt(&mut self) -> io::Result<()> {
+    fn interrupt(&mut self, db: u64) -> io::Result<()> {
         if !self.busy || self.sent {
             return Ok(());
         }
         let mut out = Vec::new();
-        Request::Interrupt { db: 0 }.encode(&mut out);
+        Request::Interrupt { db }.encode(&mut out);
         (&*self.stream).write_all(&out)?;
         self.sent = true;
         Ok(())
@@ -251,6 +254,7 @@ impl Conn {
             next_receipt: None,
             receipt: None,
             gate: config.gate.clone(),
+            progress: config.progress.clone(),
             fence: None,
             owes_terms: false,
         })
@@ -486,6 +490,9 @@ impl Conn {
             let error = self.fail(error);
             self.recover_response(error, &|| false)?;
         }
+        if let (Some(progress), Some(position)) = (&self.progress, self.protocol.position()) {
+            progress.note_index(position.index);
+        }
         let mut state = self.interrupt.lock();
         if state.busy && state.sent {
             self.protocol.interrupted();
@@ -677,7 +684,7 @@ impl Conn {
             return;
         }
         self.broken = true;
-        if self.interrupt.lock().interrupt().is_err() {
+        if self.interrupt.lock().interrupt(0).is_err() {
             return;
         }
         self.protocol.drain();

@@ -38,3 +38,4 @@ pub mod pipe {
 pub mod protocol {
     pub use crate::protocol::*;
 }
+pub use crate::progress::Progress;

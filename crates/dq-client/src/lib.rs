@@ -166,6 +166,7 @@ mod pages;
 mod params;
 mod pipe;
 mod pool;
+mod progress;
 mod protocol;
 mod reports;
 mod retry;

@@ -55,7 +55,7 @@ pub struct Migration {
 
 impl Migration {
     /// Reads the `.sql` files in `dir`. Each migration is named after its file, without the extension.
-    /// They are sorted by numeric prefix, then by name.
+    /// They are sorted by numeric prefix or by Flyway's version, as in `V1.2__name`, and then by name.
     ///
     /// Down migrations are skipped: `NAME.down.sql` as used by sqlx and golang-migrate, and the equivalents of similar
     /// tools.
@@ -115,7 +115,7 @@ impl Migration {
 
     /// Returns whether this migration matches the checksum recorded when it was applied. A leading
     /// `PRAGMA foreign_keys` line may have been added since, because other databases would reject the migration without
-    /// it.
+    /// it. For the same reason, its lines may have ended in carriage returns.
     fn has_checksum(&self, applied: &str) -> bool {
         let rest = self.sql.split_once('\n').filter(|(first, _)| {
             let words: Vec<String> = words(first).collect();
@@ -123,6 +123,7 @@ impl Migration {
         });
         [&self.checksum(), ANY_TEXT].contains(&applied)
             || rest.is_some_and(|(_, rest)| checksum(rest) == applied)
+            || checksum(&self.sql.replace("\r\n", "\n").replace('\n', "\r")) == applied
     }
 }
 
@@ -155,10 +156,23 @@ fn is_down_migration(name: &str, others: &[Migration]) -> bool {
         || name.strip_prefix('u').and_then(|rest| rest.split_once("__")).is_some_and(|(version, _)| has_version(version))
 }
 
-/// Returns the sort key of a migration: `2_b` comes before `10_a`.
-fn order(name: &str) -> (u128, &str) {
+/// Returns the sort key of a migration: `2_b` comes before `10_a`, and `V9__b` before `V10__a`.
+fn order(name: &str) -> (u128, &str, Vec<u128>, &str) {
     let digits = name.bytes().take_while(u8::is_ascii_digit).count();
-    (name[..digits].parse().unwrap_or(0), name)
+    match flyway_version(name) {
+        Some(version) => (0, &name[..1], version, name),
+        None => (name[..digits].parse().unwrap_or(0), name, Vec::new(), name),
+    }
+}
+
+/// Returns the parts of the version in a name such as `V1.2__name`.
+fn flyway_version(name: &str) -> Option<Vec<u128>> {
+    let rest = name.strip_prefix(['V', 'v'])?;
+    let version = rest.split_once("__").map_or(rest, |(version, _)| version);
+    let parts = version
+        .split(['.', '_'])
+        .map_while(|part| part.parse().ok());
+    Some(Vec::from_iter(parts)).filter(|parts| !parts.is_empty())
 }
 
 /// Embeds SQL files in the binary as an array of [`Migration`](crate::Migration)s, in the order given.
@@ -416,9 +430,16 @@ fn pending<'m>(
 ) -> Result<&'m [Migration], MigrateError> {
     // Earlier releases also applied and recorded down migrations.
     let is_listed = |name: &str| migrations.iter().any(|migration| migration.name == name);
-    let applied: Vec<_> = (applied.iter())
+    let mut applied: Vec<_> = (applied.iter())
         .filter(|(name, _)| !is_down_migration(name, migrations) || is_listed(name))
         .collect();
+    // They also applied Flyway's files in the order of their names.
+    if (migrations.iter().zip(&applied))
+        .any(|(migration, (name, _))| migration.name != *name && flyway_version(name).is_some())
+        && migrations.is_sorted_by(|a, b| order(&a.name) <= order(&b.name))
+    {
+        applied.sort_by(|a, b| order(&a.0).cmp(&order(&b.0)));
+    }
     for (migration, (name, checksum)) in migrations.iter().zip(&applied) {
         if migration.name != *name {
             return Err(MigrateError::OutOfOrder {
@@ -523,6 +544,36 @@ mod tests {
                 "{error}"
             );
         }
+    }
+
+    #[test]
+    fn flyway_versions_sort_numerically_and_an_earlier_order_is_accepted() {
+        let names = ["V1__a", "V1.1__b", "V1_2__c", "V2__d", "V10__e", "V11__f"];
+        assert!(names.is_sorted_by(|a, b| order(a) < order(b)));
+        let all = names.map(|name| migration(name, "SELECT 1"));
+        let mut applied = Vec::from_iter(all[..5].iter().map(row));
+        applied.sort();
+        assert_eq!(pending(&all, &applied).expect("the same ones"), &all[5..]);
+        applied.retain(|(name, _)| name != "V2__d");
+        pending(&all, &applied).expect_err("one was left out");
+    }
+
+    #[test]
+    fn comment_that_ends_in_a_carriage_return_is_refused_and_can_be_converted() {
+        let old = migration("a", "SELECT 1;\r-- next\rSELECT 2;\r");
+        let error = Plan::of(&old.sql).expect_err("half of it is hidden");
+        assert!(error.message().contains("lack those statements"), "{error}");
+        for sql in [
+            "SELECT 1;\n-- next\nSELECT 2;\n",
+            "SELECT 1;\r\n-- next\r\nSELECT 2;\r\n",
+        ] {
+            Plan::of(sql).expect("converted");
+            assert_eq!(
+                pending(&[migration("a", sql)], &[row(&old)]).expect("the same"),
+                []
+            );
+        }
+        Plan::of("SELECT '--\r';\rSELECT 2; -- last\r").expect("nothing is hidden");
     }
 
     #[test]

@@ -26,7 +26,6 @@ use std::sync::Arc;
 use dq_wire::codes::ERROR;
 use dq_wire::{Params as WireParams, Request, Response, ValueRef, encode_params, params_schema};
 
-use crate::cluster::Cluster;
 use crate::conn::{Conn, Interrupt};
 use crate::error::{Error, ErrorKind, Outcome, Result};
 use crate::params::Params;
@@ -91,8 +90,20 @@ impl InterruptHandle {
     /// Fails if the request cannot be sent.
     pub fn interrupt(&self) -> Result<()> {
         self.interrupt
-            .interrupt(self.generation)
+            .interrupt(self.generation, 0)
+            .map(drop)
             .map_err(|error| Error::io("interrupt", error))
+    }
+
+    /// Like [`InterruptHandle::interrupt`], but also stops a write, which is rolled back with its transaction. Returns
+    /// whether a statement was running.
+    #[doc(hidden)]
+    pub fn cancel(&self) -> bool {
+        // If it cannot be sent, the statement is about to fail.
+        (self
+            .interrupt
+            .interrupt(self.generation, dq_wire::header::INTERRUPT_WRITE))
+        .unwrap_or(true)
     }
 
     /// Closes the session's connection if the interrupted statement is still running. The waiting call fails with
@@ -285,16 +296,6 @@ impl Session {
             interrupt: self.conn.interrupt(),
             generation: self.conn.interrupt().generation(),
         }
-    }
-
-    /// Asks a dq node for the ID with which [`Cluster::end_statement_at`] cancels this session's statements. Earlier
-    /// releases have none.
-    ///
-    /// # Errors
-    /// The session has ended.
-    #[doc(hidden)]
-    pub fn connection_id(&mut self) -> Result<Option<u64>> {
-        Ok(Cluster::status_on(&mut self.conn)?.and_then(|status| status.connection))
     }
 
     pub(crate) fn conn(&mut self) -> &mut Conn {

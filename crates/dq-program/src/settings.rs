@@ -4,15 +4,15 @@
 //! A statement's keywords only say when to check. The values, and whether temporary objects exist, come from SQLite,
 //! unless the connection ends before it can answer.
 //!
-//! The values of `last_insert_rowid()`, `changes()` and `total_changes()` are lost, so a statement that calls them is
-//! rejected. A call hidden in an existing trigger, view or column default is not detected, and returns 0.
+//! The next connection gets the value of `last_insert_rowid()`, or is told that it is lost. Those of `changes()` and
+//! `total_changes()` are always lost. A statement whose text asks for a lost value is rejected, since C dqlite cannot be told.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use dq_client::Session;
 
-use crate::sql::classify::{calls, is_named, pragma, starts, tokens};
+use crate::sql::classify::{StatementKind, calls, is_named, pragma, starts, tokens};
 use crate::sql::run_ignoring_rows;
 use crate::sql::splitter::{begins_with, is_in, statements};
 
@@ -86,6 +86,8 @@ pub(crate) struct Settings {
     counters: [bool; 3],
     /// The same for an earlier connection, until a statement on this one replaces the value. None replaces the total.
     lost_counters: [bool; 3],
+    /// The value of `last_insert_rowid()`, if the last statement that may have set it has reported it.
+    row_id: Option<i64>,
 }
 
 impl Settings {
@@ -140,11 +142,21 @@ impl Settings {
     pub(crate) fn observe_change(&mut self, sql: &str) {
         let (inserts, changes) = sets_counters(sql);
         // A WITH clause may belong to any of them.
-        let may_change = begins_with(sql, &["WITH"]);
+        let may_change =
+            begins_with(sql, &["WITH"]) && StatementKind::of(sql) != StatementKind::Query;
+        self.row_id.take_if(|_| inserts || may_change);
         for (at, is_set) in [inserts, changes, changes].into_iter().enumerate() {
             self.counters[at] |= is_set || may_change;
         }
         self.lost_counters[1] &= !changes;
+    }
+
+    /// Takes note of the row id in the RESULT of the script that was observed last.
+    pub(crate) fn observe_row_id(&mut self, id: i64) {
+        // A connection reports 0 for a value that it has not been given.
+        if id != 0 || !self.lost_counters[0] {
+            self.row_id = Some(id);
+        }
     }
 
     /// Records that the temporary objects so far may outlast a rollback.
@@ -179,6 +191,18 @@ impl Settings {
     pub(crate) fn restore(&mut self, session: &mut Session) -> dq_client::Result<()> {
         for (lost, counter) in self.lost_counters.iter_mut().zip(&mut self.counters) {
             *lost |= std::mem::take(counter);
+        }
+        if self.lost_counters[0] {
+            match session
+                .query_one::<Option<i64>>("SELECT dq_set_last_insert_rowid(?)", (self.row_id,))
+            {
+                Ok(_) if self.row_id.is_some() => {
+                    (self.lost_counters[0], self.counters[0]) = (false, true)
+                }
+                Err(error) if session.is_closed() => return Err(error),
+                // C dqlite and earlier releases lack the function.
+                _ => {}
+            }
         }
         for (name, value) in &self.values {
             // Some return their new value.
@@ -229,6 +253,13 @@ impl Settings {
             called.map(|at| COUNTERS[at])
         })
     }
+}
+
+/// Returns whether a statement changes a setting of its connection.
+pub(crate) fn changes_setting(sql: &str) -> bool {
+    pragma(sql).is_some_and(|(name, value)| {
+        value.is_some() && (is_in(&RESTORABLE, &name) || name == UNRESTORABLE)
+    })
 }
 
 /// Returns whether a statement sets `last_insert_rowid()`, and whether it sets `changes()`.

@@ -9,6 +9,11 @@ use crate::Result;
 
 /// Starts the thread that handles signals. Call it before any other thread starts, so that all inherit the signal mask.
 pub(crate) fn delete_on_signal() -> Result<()> {
+    delete_on_signal_after(|| {})
+}
+
+/// Like [`delete_on_signal`], but SIGINT first calls `cancel`.
+pub(crate) fn delete_on_signal_after(cancel: impl FnOnce() + Send + 'static) -> Result<()> {
     let mut signals = SigSet::empty();
     for one in [Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP] {
         // A blocked signal is queued even if it is ignored, as SIGHUP is under `nohup`.
@@ -23,13 +28,20 @@ pub(crate) fn delete_on_signal() -> Result<()> {
     }
     let handle = move || {
         let Ok(received) = signals.wait() else { return };
-        let _no_more = delete_all();
-        // Die of the signal, so that the parent sees the cause. Process 1 of a container cannot.
-        let _ = signals.thread_unblock();
-        let _ = signal::raise(received);
-        process::exit(128 + received as i32);
+        if received == Signal::SIGINT {
+            cancel();
+        }
+        die_of(received)
     };
     let thread = thread::Builder::new().name("dq-signals".to_owned());
     thread.spawn(handle)?;
     Ok(())
+}
+
+/// Deletes the directories, and dies of a signal, so that the parent sees the cause. Process 1 of a container cannot.
+pub(crate) fn die_of(received: Signal) -> ! {
+    let _no_more = delete_all();
+    let _ = SigSet::from(received).thread_unblock();
+    let _ = signal::raise(received);
+    process::exit(128 + received as i32)
 }

@@ -10,6 +10,8 @@
 //!   Seen, Any ──────┬─ the node is not kept current ─────▶ elsewhere
 //!                   ├─ it has yet to replay its log ─────▶ after the replay
 //!                   ├─ it lacks the index ───────────────▶ after that index
+//!                   ├─ it lacks what the leader has ─────▶ after that index, while there is a leader
+//!                   │  answered in its place
 //!                   └─ otherwise ────────────────────────▶ now
 //! ```
 //!
@@ -107,6 +109,10 @@ pub struct Standing {
     pub awaits_replay: bool,
     /// That will take a snapshot from the leader, and so possibly minutes.
     pub awaits_snapshot: bool,
+    /// It leads, or is in contact with a leader.
+    pub has_leader: bool,
+    /// A log index that includes what the leader has answered to local reads in this node's place, or 0.
+    pub forwarded: u64,
 }
 
 impl Standing {
@@ -119,6 +125,8 @@ impl Standing {
         supply: Supply::Empty,
         awaits_replay: true,
         awaits_snapshot: false,
+        has_leader: false,
+        forwarded: 0,
     };
 
     /// Decides about a read that has begun by `now`. The clock is read only if it matters.
@@ -141,9 +149,23 @@ impl Standing {
                 Some(applied) => (applied < seen).then_some(Wait::Index(seen)),
                 None => Some(Wait::Confirmation),
             },
-            Need::Any => self.awaits_replay.then_some(Wait::Replay),
+            Need::Any if self.awaits_replay => Some(Wait::Replay),
+            Need::Any => (self.has_leader && self.applied.unwrap_or(0) < self.forwarded)
+                .then_some(Wait::Index(self.forwarded)),
         };
         wait.map_or(Verdict::Now, Verdict::After)
+    }
+
+    /// Returns what a watch waits for before it runs its query, so that the result includes its own process's writes.
+    /// Those are `written`: an index, or [`Need::Latest`] if one of them has none.
+    ///
+    /// A watch that `is_local` does not wait while there is no leader.
+    pub fn watch_waits_for(&self, written: Need, is_local: bool, now: u64) -> Option<Wait> {
+        match self.admit(written, Asker::Program, || now) {
+            _ if written == Need::Seen(0) || is_local && !self.has_leader => None,
+            Verdict::After(wait) => Some(wait),
+            Verdict::Now | Verdict::Elsewhere => None,
+        }
     }
 
     fn sends_away(&self, need: Need, asker: Asker) -> bool {

@@ -32,6 +32,10 @@ pub const BODY_SIZE_HARD_MAX: u64 = 1 << 31;
 /// because the ID is in use, for CLUSTER, which returns the members, or for INTERRUPT, DESCRIBE or LEADER.
 pub const SCHEMA_DQ: u8 = 113;
 
+/// The database id with which [`Request::Interrupt`](crate::Request::Interrupt) also cancels a write. Servers that do not
+/// know it ignore the id.
+pub const INTERRUPT_WRITE: u64 = u64::from_le_bytes(*b"CANCEL\0\0");
+
 /// The VFS name that a client passes in [`Request::Open`](crate::Request::Open) to get NULL as NULL whatever the
 /// column's declared type, and text that contains a NUL as a blob instead of truncated. C dqlite ignores VFS names.
 pub const VFS_PLAIN_NULL: &[u8] = b"plain null";

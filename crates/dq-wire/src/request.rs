@@ -85,7 +85,7 @@ pub enum Request<'a> {
     },
     /// Stop sending rows.
     Interrupt {
-        /// Id of the database: 0.
+        /// Id of the database: 0, or [`INTERRUPT_WRITE`](crate::header::INTERRUPT_WRITE).
         db: u64,
     },
     /// Switch this connection to the Raft protocol; see [`crate::raft_rpc`].

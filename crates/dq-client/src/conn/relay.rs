@@ -279,11 +279,11 @@ impl Relay {
         Ok(client)
     }
 
-    /// Sends INTERRUPT, unless this request has had one. The response to it is never taken.
-    pub fn interrupt(&mut self) {
+    /// Sends INTERRUPT with this argument, unless this request has had one. The response to it is never taken.
+    pub fn interrupt(&mut self, db: u64) {
         if !self.exchange.is_half_closed {
             // If the connection is lost, the next read fails too.
-            let _ = self.session.conn().interrupt.lock().interrupt();
+            let _ = self.session.conn().interrupt.lock().interrupt(db);
         }
     }
 

@@ -17,6 +17,8 @@
 //!
 //! Anywhere else, a statement that would fail or have no effect in a transaction is rejected.
 
+use dq_wire::sql::{Lexeme, lexemes};
+
 use crate::error::{Error, ErrorKind, Result};
 use crate::sql::{Kind, Script, Statement, pragma, sets_foreign_keys};
 
@@ -51,6 +53,11 @@ impl Plan {
     /// # Errors
     /// Fails, giving the line number, if a statement cannot take effect in a migration.
     pub(super) fn of(sql: &str) -> Result<Plan> {
+        if hides_statements(sql) {
+            let why = "a carriage return does not end a `--` comment, so the statements after it would not run: convert the \
+                       line endings to line feeds. Databases that have applied this file lack those statements, and need them in a new migration";
+            return Err(Error::new(ErrorKind::Sql, why));
+        }
         let script = Script::new(sql);
         let all = script.statements();
         if let Some(line) = down_marker(sql)
@@ -99,6 +106,13 @@ pub(super) fn append(text: &mut String, statement: &Statement<'_>) {
     text.push_str(statement.text);
     // The statement may end with a comment.
     text.push_str("\n;\n");
+}
+
+/// Returns whether a `--` comment goes on after a carriage return, which an editor shows as the end of its line.
+fn hides_statements(sql: &str) -> bool {
+    lexemes(sql.as_bytes()).any(|(lexeme, span)| {
+        lexeme == Lexeme::Comment("\n") && sql[span].trim_end().contains('\r')
+    })
 }
 
 fn is_setting(statement: &Statement<'_>) -> bool {

@@ -182,6 +182,11 @@ impl PageSession {
         }
         if result.is_ok() {
             self.record_seen(applied.unwrap_or(SEEN_UNKNOWN));
+            match (&self.client.config().progress, applied) {
+                (Some(progress), Some(index)) => progress.note_index(index),
+                (Some(progress), None) => progress.note_page_commit(),
+                (None, _) => {}
+            }
         }
         result.map_err(|error| {
             if is_in_doubt {

@@ -355,19 +355,14 @@ impl Sockets<'_> {
                 let search = latency.map_or(LEADER_TIMEOUT, |latency| {
                     (latency * 40).max(LEADER_TIMEOUT_MIN)
                 });
-                let config = client
-                    .clone()
+                let config = readers
+                    .observe(client.clone())
                     .entrance(node.entrance())
                     .acquire_timeout(search)
                     .attempt_timeout(search);
                 databases = Some(Databases::new(config.clone(), node, statement_timeout));
                 let foreign_keys = options.http_foreign_keys == Switch::On;
-                console = Some(Console::new(
-                    config.clone(),
-                    cluster.clone(),
-                    node,
-                    foreign_keys,
-                ));
+                console = Some(Console::new(config.clone(), node, foreign_keys));
                 let streams = self.capacity.streams as usize;
                 sql = Some(Sql::new(config, node, streams, foreign_keys));
             }

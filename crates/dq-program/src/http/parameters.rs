@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::response::Failure;
 
 /// The parameters of dq, and those of rqlite 10 on any of its routes. rqlite 8 had `chunk_kb`.
-const KNOWN: [&str; 35] = [
+const KNOWN: [&str; 37] = [
     "associative",
     "blob_array",
     "bypass",
@@ -14,11 +14,13 @@ const KNOWN: [&str; 35] = [
     "database",
     "db",
     "db_timeout",
+    "errors",
     "fmt",
     "freshness",
     "freshness_strict",
     "key",
     "level",
+    "limit",
     "linearizable_timeout",
     "noleader",
     "nonvoters",

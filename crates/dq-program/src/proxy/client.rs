@@ -197,13 +197,14 @@ impl<'c> Client<'c> {
         Ok(())
     }
 
-    /// Returns whether the next request has arrived, and is INTERRUPT.
-    pub(super) fn has_interrupt(&self) -> bool {
-        Header::decode(self.unread()).is_ok_and(|header| {
-            let body = self.unread()[Header::SIZE..].get(..header.body_size() as usize);
-            let request = body.map(|body| Request::decode(&header, body));
-            matches!(request, Some(Ok(Request::Interrupt { .. })))
-        })
+    /// Returns the argument of the next request, if that has arrived and is INTERRUPT.
+    pub(super) fn interrupt(&self) -> Option<u64> {
+        let header = Header::decode(self.unread()).ok()?;
+        let body = self.unread()[Header::SIZE..].get(..header.body_size() as usize)?;
+        match Request::decode(&header, body) {
+            Ok(Request::Interrupt { db }) => Some(db),
+            _ => None,
+        }
     }
 
     /// Returns whether the client has stopped sending, and the request in flight is the last that it can hope to get

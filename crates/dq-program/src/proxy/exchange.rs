@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use dq_client::internals::RetryOn;
 use dq_client::internals::relay::{Commits, Relay, Route};
 use dq_client::{Error, ErrorKind};
+use dq_wire::header::INTERRUPT_WRITE;
 use dq_wire::{Header, Request, Response, RowsEncoder, RowsEnd};
 
 use super::client::Client;
@@ -111,8 +112,10 @@ impl<'a, 'c> Call<'a, 'c> {
     ) -> Result<usize, Broken> {
         relay.send(request, commits)?;
         self.receive(relay, |client, relay| {
-            if is_query(request) && client.has_interrupt() {
-                relay.interrupt();
+            if let Some(db) = client.interrupt()
+                && (is_query(request) || db == INTERRUPT_WRITE)
+            {
+                relay.interrupt(db);
             }
             if client.has_sent_all() {
                 relay.half_close();

@@ -191,10 +191,15 @@ impl Session {
         };
         self.note_forwarded();
         let failure = failure_code(&call.client.output[last..]);
+        // Without a session, the response was the proxy's own.
+        let row_id = result_row_id(&call.client.output[last..]).filter(|_| self.relay.is_some());
         // What follows may ask the leader, and the client need not wait for that.
         call.client.flush()?;
         let began = Instant::now();
         let followed_up = self.follow_up(call, &text, &script, failure);
+        if let Some(id) = row_id {
+            self.settings.observe_row_id(id);
+        }
         self.follow_up = began..Instant::now();
         followed_up
     }
@@ -459,6 +464,17 @@ fn prepared_here(schema: u8, sql: &[u8]) -> Vec<u8> {
 fn exec<'a>(sql: &'a [u8], params: &'a ParamsBuf) -> Request<'a> {
     let (db, params) = (0, params.as_params());
     Request::ExecSql { db, sql, params }
+}
+
+/// Returns `last_insert_rowid()` from a message that is a RESULT.
+fn result_row_id(message: &[u8]) -> Option<i64> {
+    Header::decode(message)
+        .ok()
+        .filter(|it| it.kind == response_type::RESULT)?;
+    match decode(message)? {
+        Response::Result { last_insert_id, .. } => Some(last_insert_id.cast_signed()),
+        _ => None,
+    }
 }
 
 /// Returns the code of a message that is a FAILURE.

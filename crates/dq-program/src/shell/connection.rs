@@ -12,44 +12,19 @@
 //! While a transaction is lost, its statements are refused, since otherwise only part of it would be applied. A new
 //! session gets the previous one's settings. If that is impossible, all statements are refused.
 
-use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use dq_client::internals::{Attempts, RetryOn};
-use dq_client::{Cluster, Connection, ErrorKind, InterruptHandle, Outcome, Pool, Rows, Session};
+use dq_client::{Cluster, Connection, ErrorKind, Outcome, Pool, Rows, Session};
 use dq_os::lock;
 use dq_wire::codes::ABORT_ROLLBACK;
 
+use super::interrupt::{Activity, SharedInterrupt};
 use super::{ShellError, announce_wait};
 use crate::settings::{CHECK_AFTER, Settings};
-use crate::sql::classify::{Effect, StatementKind, Transaction, foreign_keys};
+use crate::sql::classify::{Effect, StatementKind, Transaction, foreign_keys, may_write};
 use crate::sql::errors::{explain, has_no_columns};
 use crate::sql::splitter::{Statement, begins_with};
-
-/// State that the shell shares with the thread that handles SIGINT.
-#[derive(Default)]
-pub(crate) struct Interrupt {
-    /// The handle of the last session.
-    pub(crate) handle: Option<InterruptHandle>,
-    /// The address of its node and its id there, if [`Link::reports_id`] is set and the node tells.
-    pub(crate) id: Option<(String, u64)>,
-    pub(crate) state: Activity,
-}
-
-/// What the shell is doing.
-#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Activity {
-    /// Starting, or running input.
-    #[default]
-    Running,
-    /// The same, but the user has interrupted it.
-    Interrupted,
-    /// Waiting for input.
-    Idle,
-}
-
-/// An [`Interrupt`] for both threads.
-pub(crate) type SharedInterrupt = Arc<Mutex<Interrupt>>;
 
 pub(crate) struct Link {
     pool: Pool,
@@ -72,8 +47,6 @@ pub(crate) struct Link {
     pub(crate) error_code: Option<i32>,
     /// Whether the shell is interactive, and so reports waiting for a leader.
     pub(super) announces_waits: bool,
-    /// Whether each session asks for its id, with which an administrator can cancel a write too.
-    pub(crate) reports_id: bool,
     pub(crate) interrupt: SharedInterrupt,
 }
 
@@ -100,7 +73,6 @@ impl Link {
             sends_null: false,
             has_settings: false,
             announces_waits: false,
-            reports_id: false,
             transaction: Transaction::None,
             error_code: None,
             interrupt,
@@ -221,6 +193,11 @@ impl Link {
                     if let (Ok(()), Some(session)) = (&done, &mut self.connection) {
                         self.settings.observe(session, sql, in_transaction);
                     }
+                    let is_cut = self.is_interrupted() && !in_transaction && may_write(sql);
+                    let done = done.map_err(|error| match error {
+                        ShellError::Statement(text) if is_cut => (text + IN_DOUBT).into(),
+                        error => error,
+                    });
                     return self.conclude(effect, done);
                 }
                 Err(error) => error,
@@ -386,7 +363,6 @@ impl Link {
                 "the connection was lost, and its {lost} cannot be restored: run .open before any further statement"
             );
         }
-        lock(&self.interrupt).id = None;
         let announced = self.announces_waits.then(announce_wait);
         let found = self.pool.get_unless(&|| self.is_interrupted());
         let mut connection = found.map_err(|error| match error.kind() {
@@ -408,12 +384,7 @@ impl Link {
             }
             return self.connect(attempts);
         }
-        // If this fails, so does the statement that follows.
-        let id = (self.reports_id && self.queries_all).then(|| connection.connection_id().ok());
-        let mut shared = lock(&self.interrupt);
-        shared.id = (id.flatten().flatten()).map(|id| (connection.address().to_owned(), id));
-        shared.handle = Some(connection.interrupt_handle());
-        drop(shared);
+        lock(&self.interrupt).handle = Some(connection.interrupt_handle());
         Ok(connection)
     }
 

@@ -11,6 +11,7 @@ mod commands;
 mod connection;
 mod csv_import;
 mod failure;
+mod interrupt;
 mod output;
 mod queue;
 mod terminal;
@@ -27,12 +28,15 @@ use clap::Args;
 use crossbeam_channel::{RecvTimeoutError, Sender, bounded};
 use dq_client::Pool;
 use encoding_rs::Encoding;
+use nix::sys::signal::Signal;
 
-pub(crate) use self::connection::{Activity, Link, SharedInterrupt};
+pub(crate) use self::connection::Link;
+pub(crate) use self::interrupt::{Activity, GRACE, SharedInterrupt};
 use self::output::plan;
 use self::output::plan::Explained;
 use self::output::{Mode, Output};
 use crate::connect::{LEADER_TIMEOUT, Target};
+use crate::sql::classify::{Effect, may_write};
 use crate::sql::decode::Text;
 use crate::sql::lines::read_line;
 use crate::sql::queue::Queue;
@@ -154,10 +158,12 @@ impl Sql {
         let reads_terminal = io::stdin().is_terminal() && self.takes_input();
         let interactive = on_terminal && reads_terminal;
         let interrupt = SharedInterrupt::default();
+        let shared = interrupt.clone();
+        let cancel = move || interrupt::cancel_script(&shared);
         if interactive {
             // Before any other thread starts, so that only one thread receives the signal.
-            terminal::on_interrupt(&interrupt);
-        } else if let Err(error) = temporary::delete_on_signal() {
+            interrupt::handle_at_prompt(&interrupt);
+        } else if let Err(error) = temporary::delete_on_signal_after(cancel) {
             // Without that thread, process 1 of a container would ignore SIGTERM.
             complain("error", &error);
             return ExitCode::from(FAILED);
@@ -197,6 +203,9 @@ impl Sql {
         } else {
             self.run_input(&mut shell).and_then(|()| shell.finish())
         };
+        if !interactive && shell.link.is_interrupted() {
+            temporary::die_of(Signal::SIGINT);
+        }
         match done {
             Ok(()) if shell.exit_status != 0 => ExitCode::from(shell.exit_status),
             Ok(()) if shell.failed && !interactive => ExitCode::from(FAILED),
@@ -359,7 +368,7 @@ impl<'s, W: Write> Shell<'s, W> {
             if self.run_queue(name)? == Next::End {
                 return Ok(Next::End);
             }
-            let done = self.command(line);
+            let done = self.check_interrupt().and_then(|()| self.command(line));
             self.skips_input |= done.is_err() && commands::leaves_database(line);
             return self.conclude(&location(name, number), done);
         }
@@ -385,6 +394,10 @@ impl<'s, W: Write> Shell<'s, W> {
 
     fn run_statement(&mut self, statement: &Statement, name: &str) -> io::Result<Next> {
         let location = location(name, statement.line);
+        if let Err(error) = self.check_interrupt() {
+            return self.conclude(&location, Err(error));
+        }
+        let commits = Effect::of(&statement.sql) == Effect::Commits;
         if !self.link.is_in_transaction() {
             self.began_at.clone_from(&location);
         }
@@ -402,6 +415,14 @@ impl<'s, W: Write> Shell<'s, W> {
                     Explained::No => output.rows(rows, sends_null),
                 }),
         };
+        if done.is_ok() && self.link.is_interrupted() && (commits || may_write(&statement.sql)) {
+            let outcome = if self.link.is_in_transaction() {
+                "the write is part of the open transaction"
+            } else {
+                "the write was stored"
+            };
+            complain(&location, &format!("too late to cancel: {outcome}"));
+        }
         if self.changes && done.is_ok() {
             self.write_changes()?;
         }
@@ -415,6 +436,14 @@ impl<'s, W: Write> Shell<'s, W> {
             Err(ShellError::Statement(text)) => self.fail(&statement.sql, &location, text),
             done => self.conclude(&location, done.map(|()| Next::Line)),
         }
+    }
+
+    /// Fails if the user has interrupted the running input.
+    fn check_interrupt(&self) -> Result<(), ShellError> {
+        if self.link.is_interrupted() {
+            bail!("interrupted");
+        }
+        Ok(())
     }
 
     /// Says why the rest of the input, if it has any, does not run.
@@ -457,8 +486,9 @@ impl<'s, W: Write> Shell<'s, W> {
                 // At the prompt, this ends what was entered at once, such as a pasted migration. Only the user's own
                 // `.bail on` closes the prompt.
                 let skips = self.bail.is_none() && (stops || self.link.announces_waits);
-                self.has_stopped_unasked = skips && !self.skips_input;
-                self.skips_input |= skips;
+                self.has_stopped_unasked =
+                    skips && !self.skips_input && !self.link.is_interrupted();
+                self.skips_input |= skips || self.link.is_interrupted();
                 // An interactive user can decide how to continue.
                 let is_stranded = self.link.is_stranded() && !self.link.announces_waits;
                 let ends = stops || self.skips_input || is_stranded;

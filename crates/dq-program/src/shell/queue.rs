@@ -23,6 +23,7 @@ impl<W: Write> Shell<'_, W> {
         let statements = self.queue.take();
         let (count, done) = match statements.len() {
             0 | 1 => (0, Ok(())),
+            _ if self.link.is_interrupted() => (0, Ok(())),
             _ => self.link.run_batch(&statements),
         };
         let mut rest = statements.into_iter().skip(count);

@@ -2,10 +2,8 @@
 
 use std::io::{self, IsTerminal, Write};
 use std::path::PathBuf;
-use std::time::Duration;
 
 use dq_os::lock;
-use nix::sys::signal::{SigSet, Signal};
 use rustyline::completion::{Completer, FilenameCompleter, Pair};
 use rustyline::error::ReadlineError;
 use rustyline::highlight::Highlighter;
@@ -16,16 +14,10 @@ use rustyline::{CompletionType, Config, Context, Editor, Helper};
 use unicode_width::UnicodeWidthStr;
 
 use super::commands::COMMANDS;
-use super::connection::{Activity, SharedInterrupt};
+use super::interrupt::Activity;
 use super::{Next, Shell};
 use crate::sql::literal::quoted;
 use crate::sql::splitter::{Splitter, begins_with};
-
-/// How long the server gets to cancel an interrupted statement.
-const GRACE: Duration = Duration::from_secs(1);
-
-/// The conventional exit status after SIGINT.
-const INTERRUPTED: i32 = 130;
 
 /// The history file, in the home directory.
 const HISTORY: &str = ".dq_history";
@@ -146,40 +138,6 @@ fn statement(
     Ok(text)
 }
 
-/// Makes SIGINT cancel the running statement. Call it before any other thread starts.
-///
-/// Servers can cancel a statement that has begun sending rows. For any other, the connection is closed after a grace
-/// period. If there is no connection yet because no leader was found, the process exits.
-pub(super) fn on_interrupt(interrupt: &SharedInterrupt) {
-    let signals = SigSet::from(Signal::SIGINT);
-    if signals.thread_block().is_err() {
-        return;
-    }
-    let interrupt = SharedInterrupt::clone(interrupt);
-    std::thread::spawn(move || {
-        while signals.wait().is_ok() {
-            let (state, handle) = {
-                let mut shared = lock(&interrupt);
-                let before = shared.state;
-                if before == Activity::Running {
-                    shared.state = Activity::Interrupted;
-                }
-                (before, shared.handle.clone())
-            };
-            match (state, handle) {
-                (Activity::Idle, _) => {}
-                (Activity::Running, Some(running)) => {
-                    // If the connection is closed, the statement has already ended.
-                    let _ = running.interrupt();
-                    std::thread::sleep(GRACE);
-                    running.give_up();
-                }
-                _ => std::process::exit(INTERRUPTED),
-            }
-        }
-    });
-}
-
 impl<W: Write> Shell<'_, W> {
     /// Runs the text that was typed up to Enter.
     fn run_typed(&mut self, text: &str) -> io::Result<Next> {
@@ -194,9 +152,6 @@ impl<W: Write> Shell<'_, W> {
             if self.run_line(&mut splitter, line, "", 1)? == Next::End {
                 self.explain_stop(splitter.next().is_some() || lines.next().is_some());
                 return Ok(Next::End);
-            }
-            if lock(&self.link.interrupt).state == Activity::Interrupted {
-                break;
             }
         }
         self.run_queue("")

@@ -20,6 +20,11 @@ pub(crate) fn is_setting(sql: &str) -> bool {
     pragma(sql).is_some_and(|(name, _)| !is_in(&writes, &name))
 }
 
+/// Returns whether a statement may change the database by itself, unlike a COMMIT.
+pub(crate) fn may_write(sql: &str) -> bool {
+    StatementKind::of(sql) != StatementKind::Query && !controls_transaction(sql) && !is_setting(sql)
+}
+
 /// Returns the tokens of a statement, without white space and comments.
 pub(crate) fn tokens(sql: &str) -> impl Iterator<Item = &str> {
     let tokens = lexemes(sql.as_bytes()).filter(|(lexeme, _)| !lexeme.is_blank());

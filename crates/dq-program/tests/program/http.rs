@@ -45,7 +45,7 @@ fn every_node_accepts_rqlite_requests() {
     let insert = r#"[["INSERT INTO t (name, data) VALUES (?, ?)", "first", "x'00ff'"],
         ["INSERT INTO t (name, data, on_) VALUES (:name, :data, :on)", {"name": "second", "data": [1, 2], "on": true}],
         "INSERT INTO t (name) VALUES ('first')", "UPDATE t SET on_ = 0 WHERE id = 1"]"#;
-    let unique = r#"{"error":"UNIQUE constraint failed: t.name (code 2067)"}"#;
+    let unique = r#"{"error":"UNIQUE constraint failed: t.name (code 2067)","error_v2":{"message":"UNIQUE constraint failed: t.name (code 2067)","sqlite":{"code":19,"extended_code":2067}}}"#;
     let want = format!(
         r#"{{"results":[{{"last_insert_id":1,"rows_affected":1}},{{"last_insert_id":2,"rows_affected":1}},{unique},{{"rows_affected":1}}]}}"#
     );
@@ -103,7 +103,7 @@ fn every_node_accepts_rqlite_requests() {
     // Another database, and the default one by its name.
     let other = execute("?db=other", r#"["CREATE TABLE u (a)"]"#);
     check(&other, DONE);
-    let missing = r#"{"results":[{"error":"no such table: u"}]}"#;
+    let missing = r#"{"results":[{"error":"no such table: u","error_v2":{"message":"no such table: u","sqlite":{"code":1,"extended_code":1}}}]}"#;
     check(
         &get(follower, "/db/query?db=app&q=SELECT+*+FROM+u"),
         missing,
@@ -147,8 +147,7 @@ fn queries_cannot_write_and_leave_nothing_behind() {
     let (server, http) = start(1);
     let pool = pool([&server], "app");
     pool.run("CREATE TABLE t (a); INSERT INTO t VALUES (1)");
-    let refused =
-        r#"{"results":[{"error":"a query cannot write: use /db/execute or /db/request"}]}"#;
+    let refused = r#"{"results":[{"error":"a query cannot write: use /db/execute or /db/request","error_v2":{"message":"a query cannot write: use /db/execute or /db/request","sqlite":{"code":8,"extended_code":8}}}]}"#;
     for sql in [
         "DELETE+FROM+t",
         "INSERT+INTO+t+VALUES+(2)+RETURNING+a",

@@ -155,7 +155,7 @@ fn watch_rejects_bad_requests_and_waits_for_missing_tables() {
     check(&other, 403, "evil.example");
 
     let mut events = Events::open(&http, "q=SELECT+n+FROM+t", "nonsense");
-    events.expect(r#"{"query":0,"results":[{"error":"no such table: t"}]}"#);
+    events.expect(r#"{"query":0,"results":[{"error":"no such table: t","error_v2":{"message":"no such table: t","sqlite":{"code":1,"extended_code":1}}}]}"#);
     execute(&http, "CREATE TABLE t (n INTEGER)");
     events.expect(r#"{"query":0,"results":[{"columns":["n"],"types":["integer"]}]}"#);
     execute(&http, "INSERT INTO t VALUES (7)");

@@ -305,8 +305,7 @@ pub enum TypedNull {
     Default,
     /// As NULL.
     Null,
-    /// As NULL. In addition, text containing a NUL is sent as a blob, since the protocol would truncate it. Rust
-    /// clients use this.
+    /// As NULL. In addition, even the C library sends a text that contains a NUL as a blob. Rust clients use this.
     Exact,
 }
 

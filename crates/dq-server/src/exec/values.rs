@@ -57,14 +57,22 @@ impl Classes {
     }
 
     /// Returns the values of the current row in their wire representation. See [`Stmt::row`] for the lock that this holds.
+    ///
+    /// The protocol ends a text at a NUL, so such a text is sent as a blob, unless `cuts_text` is set.
     pub(crate) fn values<'s>(
         &self,
         stmt: &'s Stmt,
         typed_null: TypedNull,
+        cuts_text: bool,
     ) -> impl ExactSizeIterator<Item = ValueRef<'s>> {
         stmt.row().enumerate().map(move |(at, column)| {
             let class = self.classes.get(at).copied();
-            value(column, class.unwrap_or(ColumnClass::Plain), typed_null)
+            value(
+                column,
+                class.unwrap_or(ColumnClass::Plain),
+                typed_null,
+                cuts_text,
+            )
         })
     }
 }
@@ -75,13 +83,18 @@ pub(super) fn is_any(decltype: &[u8], names: &[&str]) -> bool {
         .any(|name| decltype.eq_ignore_ascii_case(name.as_bytes()))
 }
 
-fn value(column: ColumnRef<'_>, class: ColumnClass, typed_null: TypedNull) -> ValueRef<'_> {
+fn value(
+    column: ColumnRef<'_>,
+    class: ColumnClass,
+    typed_null: TypedNull,
+    cuts_text: bool,
+) -> ValueRef<'_> {
     match (column, class) {
         (ColumnRef::Integer(v), ColumnClass::Date) => ValueRef::UnixTime(v),
         (ColumnRef::Integer(v), ColumnClass::Boolean) => ValueRef::Boolean(v.cast_unsigned()),
         (ColumnRef::Integer(v), ColumnClass::Plain) => ValueRef::Integer(v),
         (ColumnRef::Text(all), _) => match sql::until_nul(all) {
-            text if typed_null == TypedNull::Exact && text.len() < all.len() => ValueRef::Blob(all),
+            text if !cuts_text && text.len() < all.len() => ValueRef::Blob(all),
             text if class == ColumnClass::Date => ValueRef::Iso8601(text),
             text => ValueRef::Text(text),
         },

@@ -107,3 +107,24 @@ fn node_that_is_not_kept_current_sends_local_reads_away() {
     };
     check(rebuilding, "cEEEE", "ccEEr");
 }
+
+#[test]
+fn local_read_waits_for_what_the_leader_has_answered_in_its_place() {
+    let with = |forwarded, has_leader| Standing {
+        forwarded,
+        has_leader,
+        ..CURRENT
+    };
+    check(with(8, true), "cc.ii", "cc.ii");
+    check(with(7, true), "cc.i.", "cc.i.");
+    check(with(8, false), "cc.i.", "cc.i.");
+}
+
+#[test]
+fn watch_waits_for_the_writes_of_its_process() {
+    let waits = |written, is_local| CURRENT.watch_waits_for(written, is_local, NOW);
+    assert_eq!(waits(Need::Seen(7), false), None);
+    assert_eq!(waits(Need::Seen(8), false), Some(Wait::Index(8)));
+    assert_eq!(waits(Need::Latest, false), Some(Wait::Confirmation));
+    assert_eq!(waits(Need::Seen(8), true), None, "there is no leader");
+}

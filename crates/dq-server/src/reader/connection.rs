@@ -398,6 +398,10 @@ impl Connection {
         if text.contains(&0) {
             return Err(Error::new(ErrorKind::Type, "text contains a NUL"));
         }
+        if reads_data_version(sql) {
+            let message = "data_version needs one connection, and a reader has several: use Reader::changes or Reader::watch";
+            return Err(Error::failure(ERROR, message.as_bytes()));
+        }
         // Set this even if the SQL is rejected, because SQLite executes some PRAGMAs while preparing them.
         self.is_dirty |= !sql::leaves_no_trace(text);
         let prepared = self.db.prepare(text).map_err(of_sqlite)?;
@@ -482,7 +486,7 @@ fn rows(prepared: &mut Prepared, take: Take<'_>) -> Outcome {
     }
     while step == Step::Row {
         row.clear();
-        (classes.values(stmt, TypedNull::Exact)).for_each(|value| row.push(value));
+        (classes.values(stmt, TypedNull::Exact, false)).for_each(|value| row.push(value));
         take(&row.row())?;
         step = stmt.step().map_err(of_sqlite)?;
     }
@@ -525,4 +529,12 @@ fn read_only() -> Error {
 
 fn of_sqlite(error: dq_vfs::Error) -> Error {
     Error::failure(u64::from(error.code.unsigned_abs()), &error.message)
+}
+
+/// The authorizer cannot refuse the PRAGMA, because FTS5 runs it too.
+fn reads_data_version(sql: &str) -> bool {
+    use dq_wire::sql::{pragma, words};
+
+    pragma(sql).is_some_and(|(name, _)| name == "data_version")
+        || words(sql).any(|word| word.eq_ignore_ascii_case("pragma_data_version"))
 }

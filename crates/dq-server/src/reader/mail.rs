@@ -17,6 +17,8 @@ use crate::node::request::read_confirmation::ReadId;
 pub(crate) enum ReaderMail {
     /// The host application is opening a reader on this database.
     Reader(Bytes, Sender<Arc<Database>>),
+    /// The host application needs the node's standing.
+    Activate,
     /// Reply with the databases that may have idle connections.
     Databases(Sender<Vec<Arc<Database>>>),
     /// Wake this when the database changes.

@@ -62,6 +62,7 @@ mod leader;
 #[cfg(feature = "tokio")]
 mod long_run;
 pub(crate) mod mail;
+mod own_writes;
 pub mod pages;
 mod point_read;
 pub(crate) mod pools;
@@ -155,7 +156,11 @@ impl Readers {
                 known: known.clone(),
                 shared: shared.clone(),
             }),
-            config: Arc::new(config.gate(shared.gate.clone())),
+            config: Arc::new(
+                config
+                    .gate(shared.gate.clone())
+                    .progress(shared.progress.clone()),
+            ),
             shared,
             known,
             pools: Arc::default(),
@@ -171,6 +176,23 @@ impl Readers {
     /// Returns the settings of the node's pools.
     pub(crate) fn config(&self) -> Config {
         Config::clone(&self.config)
+    }
+
+    /// Makes the clients with these settings count as this node's own, whose writes its watches include.
+    pub fn observe(&self, config: Config) -> Config {
+        self.shared.mailbox.send(ReaderMail::Activate);
+        config.progress(self.shared.progress.clone())
+    }
+
+    /// Records that the leader has answered such a client's local read in this node's place.
+    pub fn note_forwarded(&self) {
+        self.shared.note_forwarded();
+    }
+
+    /// Waits until a local read would not go back behind those answers. Returns false if it has to go to the leader too.
+    #[cfg(feature = "tokio")]
+    pub async fn catch_up_with_forwarded(&self) -> bool {
+        self.shared.catch_up_async().await.is_ok()
     }
 
     /// Returns the group of the pools in this node's process.
@@ -262,7 +284,8 @@ impl Reader {
     /// It never returns older data than before a restart of the node. So after one, queries wait until the node has caught up
     /// with a leader, and fail with `NoLeader` if that outlasts both their timeout and 10 s.
     ///
-    /// Only a node that has become a spare, or cannot store the log, forwards these queries to the leader.
+    /// Only a node that has become a spare, or cannot store the log, forwards these queries to the leader. While there is
+    /// a leader, its own answers afterwards are not older than those.
     #[must_use = "this reader stays as it is"]
     pub fn local(&self) -> Reader {
         Reader {
@@ -489,12 +512,19 @@ impl Reader {
         if may_block && head.is_none() {
             let database = Some(&self.database.name[..]);
             let waited = self.shared.wait_to_read(database, self.need, self.timeout);
-            let has_c_leader =
+            let needs_leader =
                 (waited.as_ref()).is_err_and(|it| it.kind() == ErrorKind::Unsupported);
-            if (has_c_leader || self.is_sent_away()) && self.is_query(sql)? {
-                return leader::read(&self.leader, sql, params, take);
+            if (needs_leader || self.is_sent_away()) && self.is_query(sql)? {
+                let outcome = leader::read(&self.leader, sql, params, take);
+                self.shared.note_forwarded();
+                return outcome;
             }
-            head = waited?;
+            // Only queries can be forwarded, and a local read does not fail for being behind.
+            head = if needs_leader && self.need == Need::Any {
+                None
+            } else {
+                waited?
+            };
         }
         self.with_connection(|connection| match &head {
             None => connection.read(&self.database, sql, &bindings, self.pace, take),

@@ -50,8 +50,12 @@ pub(crate) struct ConfirmationReceiver {
 impl ConfirmationSender {
     /// Returns both halves of a new channel.
     pub(crate) fn new() -> (ConfirmationSender, ConfirmationReceiver) {
+        ConfirmationSender::waking(Arc::default())
+    }
+
+    /// The same, for a receiver that waits with this waker.
+    pub(super) fn waking(waker: Arc<AtomicWaker>) -> (ConfirmationSender, ConfirmationReceiver) {
         let (sender, response) = bounded(1);
-        let waker = Arc::new(AtomicWaker::new());
         let reply = ConfirmationSender {
             response: sender,
             _waker: WakeOnDrop(waker.clone()),
@@ -155,6 +159,11 @@ impl ReaderRegistry {
     /// Returns whether the host application has ever opened a reader.
     pub(crate) fn are_possible(&self) -> bool {
         self.has_opened
+    }
+
+    /// Publishes the standing from now on, even if no reader is opened.
+    pub(crate) fn activate(&mut self) {
+        self.has_opened = true;
     }
 
     /// Returns the shared state for readers of a database. `newest` supplies its version the first time it is opened.

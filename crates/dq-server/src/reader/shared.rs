@@ -17,6 +17,7 @@ use arc_swap::ArcSwap;
 use atomic_waker::AtomicWaker;
 use bytes::Bytes;
 use crossbeam_channel::{Receiver, Sender, bounded};
+use dq_client::internals::Progress;
 use dq_client::internals::gate::Gate;
 use dq_client::internals::pages::OwnNode;
 use dq_client::{Error, ErrorKind, Result};
@@ -46,11 +47,15 @@ pub(crate) struct Shared {
     /// The PRAGMA statements that configure each new connection.
     pub(super) pragmas: Vec<String>,
     pub(crate) read_mode: ReadMode,
-    /// What the node can promise about the versions that readers see. It lacks `confirmed_at`, which readers set themselves.
+    /// What the node can promise about the versions that readers see. It lacks `confirmed_at` and `forwarded`, which readers set
+    /// themselves.
     pub(super) standing: ArcSwap<(Standing, InFlight)>,
     pub(super) leases: LeaseCounts,
     /// Every write acknowledged before this time (in microseconds) is applied here. 0 until the first confirmation.
     pub(super) confirmed_at: AtomicU64,
+    /// See [`Standing::forwarded`].
+    pub(super) forwarded: AtomicU64,
+    pub(super) progress: Arc<Progress>,
     pub(super) is_spare: AtomicBool,
     /// Set when the node has stopped, to its fatal error or an empty string.
     stopped: OnceLock<String>,
@@ -193,6 +198,8 @@ impl Shared {
             standing: ArcSwap::from_pointee((Standing::UNKNOWN, InFlight::default())),
             leases: LeaseCounts::default(),
             confirmed_at: AtomicU64::new(0),
+            forwarded: AtomicU64::new(0),
+            progress: Arc::default(),
             is_spare: AtomicBool::new(false),
             stopped: OnceLock::new(),
             stop_signal: (Mutex::new(Some(running)), stopped),
@@ -233,6 +240,7 @@ impl Shared {
     pub(super) fn standing(&self) -> Standing {
         Standing {
             confirmed_at: Some(self.confirmed_at.load(Ordering::Acquire)).filter(|at| *at != 0),
+            forwarded: self.forwarded.load(Ordering::SeqCst),
             ..self.standing.load().0
         }
     }

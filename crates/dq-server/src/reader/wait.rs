@@ -16,6 +16,9 @@ use crate::in_flight::{Admission, Head};
 use crate::io::sys::clock::now_micros;
 use crate::node::request::read_confirmation::{NoReadIndex, ReadId};
 
+/// How long a local read waits for what the leader has answered in this node's place, before it goes to the leader too.
+const CATCH_UP: Duration = Duration::from_secs(1);
+
 impl Shared {
     /// Decides about a read that begins now.
     pub(super) fn admit(&self, need: Need) -> Verdict {
@@ -41,6 +44,10 @@ impl Shared {
     ) -> Result<Option<Head>> {
         match self.begin_read(database, need)? {
             Admission::Guarded(head) => Ok(Some(head)),
+            Admission::Verdict(Verdict::After(wait @ Wait::Index(index))) if need == Need::Any => {
+                self.caught_up(index, self.block(wait, CATCH_UP))
+                    .map(|()| None)
+            }
             Admission::Verdict(Verdict::After(wait)) => self.block(wait, timeout).map(|()| None),
             Admission::Verdict(Verdict::Now | Verdict::Elsewhere) => Ok(None),
         }
@@ -67,16 +74,44 @@ impl Shared {
         need: Need,
         timeout: Duration,
     ) -> Result<Option<Head>> {
-        use dq_client::internals::local::clock;
-
-        let mut request = match self.begin_read(database, need)? {
+        let request = match self.begin_read(database, need)? {
             Admission::Guarded(head) => return Ok(Some(head)),
+            Admission::Verdict(Verdict::After(Wait::Index(_))) if need == Need::Any => {
+                return self.catch_up_async().await.map(|()| None);
+            }
             Admission::Verdict(Verdict::After(wait)) => self.request(wait, timeout),
             Admission::Verdict(Verdict::Now | Verdict::Elsewhere) => return Ok(None),
         };
-        let response = clock::timeout(request.timeout, request.response.ready()).await;
-        request.settle(response.unwrap_or(Err(RecvTimeoutError::Timeout)))?;
-        Ok(None)
+        request.finish().await.map(|()| None)
+    }
+
+    /// Waits until this node has what the leader has answered in its place. Fails as [`Shared::caught_up`] does.
+    #[cfg(feature = "tokio")]
+    pub(super) async fn catch_up_async(&self) -> Result<()> {
+        let Verdict::After(wait @ Wait::Index(index)) = self.admit(Need::Any) else {
+            return Ok(());
+        };
+        self.caught_up(index, self.request(wait, CATCH_UP).finish().await)
+    }
+
+    /// Records that the leader has answered a local read.
+    pub(super) fn note_forwarded(&self) {
+        self.forwarded
+            .fetch_max(self.progress.index(), Ordering::SeqCst);
+    }
+
+    /// Ends a local read's wait for this index. `Unsupported` means that the leader has to answer this read too.
+    fn caught_up(&self, index: u64, waited: Result<()>) -> Result<()> {
+        if waited.is_ok() {
+            // A confirmation may have ended the wait, and the index may belong to the log before a restore.
+            let _ = (self.forwarded).compare_exchange(index, 0, Ordering::SeqCst, Ordering::SeqCst);
+        } else if self.admit(Need::Any) != Verdict::Now {
+            return Err(Error::new(
+                ErrorKind::Unsupported,
+                "this node is catching up",
+            ));
+        }
+        Ok(())
     }
 
     /// Decides about a read that begins now, and counts it.
@@ -164,6 +199,14 @@ struct Request<'s> {
 }
 
 impl Request<'_> {
+    #[cfg(feature = "tokio")]
+    async fn finish(mut self) -> Result<()> {
+        use dq_client::internals::local::clock;
+
+        let response = clock::timeout(self.timeout, self.response.ready()).await;
+        self.settle(response.unwrap_or(Err(RecvTimeoutError::Timeout)))
+    }
+
     fn settle(mut self, response: Result<Result<(), NoReadIndex>, RecvTimeoutError>) -> Result<()> {
         let (is_confirmation, timeout) = (self.wait == Wait::Confirmation, self.timeout);
         self.has_ended =

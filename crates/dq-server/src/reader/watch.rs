@@ -25,6 +25,7 @@ use super::invalidation::{Alarm, Bell, WatchId, Watched};
 #[cfg(feature = "tokio")]
 use super::long_run::LongRun;
 use super::mail::ReaderMail;
+use super::own_writes::OwnWrites;
 use super::result_hash::ResultHash;
 use super::shared::FreshnessCheck;
 use super::{Outcome, Reader, Take, wait};
@@ -38,6 +39,10 @@ const WATCHES_MAX: usize = 10_000;
 const CONFIRM: Duration = Duration::from_secs(10);
 const CONFIRM_MIN: Duration = Duration::from_secs(1);
 
+/// How long a call with a shorter timeout waits for its process's writes. Otherwise polling would never get rows while that
+/// process keeps writing.
+const LAG: Duration = Duration::from_millis(100);
+
 /// Rate limit: a watch may use 1/`SHARE` of a CPU's time, with a burst allowance of `BURST` microseconds.
 const SHARE: u64 = 10;
 const BURST: u64 = 1_000;
@@ -48,6 +53,10 @@ const BURST: u64 = 1_000;
 /// watch, and sees a change once it is committed and applied there. The query runs again only if a page that it read has
 /// changed. Inserts of other rows can cause that too, by changing the inner pages of a table or index. Any read-only query
 /// works, but pass the time as a parameter instead of using `date('now')`, since the passage of time does not trigger a watch.
+///
+/// A result includes every write that was acknowledged through the same node before the call began. So a queue can watch for
+/// pending rows, and mark them as done. Only a [local](Reader::local) watch goes on without them, if there is no leader or
+/// its node cannot catch up within the reader's timeout.
 ///
 /// An SQLite error is a result like any other: after `no such table`, the rows follow once the table exists. The same
 /// goes for rows that cannot be converted. With the `tokio` feature, `into_stream` turns a watch into a `Stream`.
@@ -88,6 +97,7 @@ pub struct Watch {
     /// The rows have been confirmed since the watch was created or last failed.
     is_confirmed: bool,
     check: Option<FreshnessCheck>,
+    own_writes: OwnWrites,
     /// When the wait for a restarted node's replay fails, in microseconds.
     replay_due_at: Option<u64>,
     #[cfg(feature = "tokio")]
@@ -157,6 +167,7 @@ impl Watch {
             age: age.map(micros),
             is_confirmed: false,
             check: None,
+            own_writes: OwnWrites::default(),
             replay_due_at: None,
             #[cfg(feature = "tokio")]
             long_run: None,
@@ -176,7 +187,7 @@ impl Watch {
     /// Requires the `tokio` feature.
     ///
     /// As with [`AsyncReader`](crate::AsyncReader), a run that takes longer than 100 µs moves to another thread. If
-    /// the future is dropped, that run continues for the next call. It is cancelled when the watch is dropped.
+    /// the future is dropped, that run continues for the next call, and lacks any write in between. It is cancelled when the watch is dropped.
     ///
     /// # Errors
     /// Those of [`Reader::query`]. After any error except `Closed`, the next call waits for the next result.
@@ -261,6 +272,7 @@ impl Watch {
 
         use dq_client::internals::local::clock;
 
+        self.own_writes.begin();
         let mut held = self.reader.shared.hold_paused_clock().await;
         let mut sleep = std::pin::pin!(tokio::time::sleep(Duration::ZERO));
         std::future::poll_fn(|context| {
@@ -291,12 +303,18 @@ impl Watch {
     /// The blocking version of [`Watch::due`]. Returns false on timeout.
     fn due_within(&mut self, began: Instant, timeout: Duration) -> Result<bool> {
         let waker = Waker::from(Arc::new(Unpark(thread::current())));
+        self.own_writes.begin();
         loop {
             self.alarm.waker.register(&waker);
             let Next::Wait(until) = self.advance()? else {
                 return Ok(true);
             };
-            let rest = timeout.saturating_sub(began.elapsed());
+            let least = if self.own_writes.is_waiting() {
+                LAG
+            } else {
+                Duration::ZERO
+            };
+            let rest = timeout.max(least).saturating_sub(began.elapsed());
             if rest.is_zero() {
                 return Ok(false);
             }
@@ -366,11 +384,20 @@ impl Watch {
                 },
             }
         }
-        Ok(match self.is_due && self.is_confirmed {
-            true if now >= self.not_before => Next::Run,
-            true => Next::Wait(wake_at.min(self.not_before)),
-            false => Next::Wait(wake_at),
-        })
+        if !self.is_due || !self.is_confirmed {
+            return Ok(Next::Wait(wake_at));
+        }
+        if now < self.not_before {
+            return Ok(Next::Wait(wake_at.min(self.not_before)));
+        }
+        #[cfg(feature = "tokio")]
+        if self.long_run.is_some() {
+            return Ok(Next::Run);
+        }
+        let limits = (self.age.is_none(), self.reader.timeout);
+        let until = (self.own_writes).poll(shared, &self.alarm.waker, limits, now);
+        let until = until.inspect_err(|_| self.seen = None)?;
+        Ok(until.map_or(Next::Run, |until| Next::Wait(wake_at.min(until))))
     }
 
     /// Requests confirmation that the local data is current. The event loop batches these across all watches.

@@ -323,3 +323,37 @@ fn rate_limited_watch_notices_the_stop() {
     assert_eq!(ended.expect_err("it has").kind(), ErrorKind::Closed);
     assert!(began.elapsed() < TIMEOUT, "only its timeout has woken it");
 }
+
+#[test]
+fn watch_includes_the_writes_of_its_own_node() {
+    let (cluster, nodes, pool) = three(ReadMode::Quorum);
+    execute(&pool, "CREATE TABLE counter (n INTEGER)");
+    execute(&pool, "INSERT INTO counter VALUES (0), (0)");
+    let follower = &nodes[(cluster.leader().expect("one leads") + 1) % 3];
+    let (own, reader) = (follower.pool("d"), follower.reader("d").expect("it runs"));
+    let sql = "SELECT n FROM counter ORDER BY rowid";
+    let mut n = 0;
+    for reader in [reader.local(), reader] {
+        let mut watch = reader.watch(sql, ()).expect("it runs");
+        for _ in 0..200 {
+            n += 1;
+            // The first write makes the watch due before the node has applied the second.
+            execute(&pool, "UPDATE counter SET n = n + 1 WHERE rowid = 2");
+            execute(&own, &format!("UPDATE counter SET n = {n} WHERE rowid = 1"));
+            assert_eq!(next(&mut watch)[0], n);
+        }
+    }
+}
+
+#[test]
+fn reader_refers_to_watches_instead_of_data_version() {
+    let (node, _dir, _pool) = alone();
+    let reader = node.reader("d").expect("it runs");
+    for sql in [
+        "PRAGMA main.DATA_VERSION",
+        "SELECT * FROM pragma_data_version",
+    ] {
+        let error = reader.query_one::<i64>(sql, ()).expect_err(sql);
+        assert!(error.message().contains("Reader::watch"), "{error}");
+    }
+}

@@ -312,6 +312,14 @@ unsafe extern "C" fn file_control(file: *mut RawFile, op: c_int, argument: *mut 
                 let value = (!value.is_null()).then(|| CStr::from_ptr(value).to_bytes());
                 (strings, CStr::from_ptr(name).to_bytes(), value)
             };
+            if name.eq_ignore_ascii_case(b"delete_database") {
+                // SQLite would ignore it.
+                *result = state.caller.api.copy_string(
+                    "a SQLite program cannot run PRAGMA delete_database: run it in `dq-server sql`, or call \
+                     Node::delete_database",
+                );
+                return codes::ERROR;
+            }
             let Some(response) = state.pragma(name, value) else {
                 return codes::NOTFOUND;
             };

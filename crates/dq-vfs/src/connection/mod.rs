@@ -469,9 +469,10 @@ impl Connection {
         let written = self.wal.end_write(mx_frame, page_count);
         if self.committing && !replacement.is_empty() {
             self.replace_database(base, replacement);
-        } else if let Some(pages) =
-            written.filter(|pages| !deletes || !self.only_fixes_header(pages))
-        {
+        } else if deletes {
+            // SQLite may have written page 1, to update its header.
+            self.delete_database(base);
+        } else if let Some(pages) = written {
             self.write_sets.push(WriteSet {
                 base,
                 pages,
@@ -484,8 +485,6 @@ impl Connection {
             });
             self.cached = CacheState::Chain;
             self.own_frames = true;
-        } else if deletes {
-            self.delete_database(base);
         }
         self.delete_requested = false;
         self.committing = false;
@@ -789,21 +788,6 @@ impl Connection {
 }
 
 impl Connection {
-    /// Returns whether the only change is SQLite fixing up the header. If page 1 states the wrong size, every write
-    /// transaction does that.
-    fn only_fixes_header(&self, pages: &[(PageNo, Page)]) -> bool {
-        let [(PageNo(1), new)] = pages else {
-            return false;
-        };
-        // Compare everything except the change counter, the size and the fields that SQLite updates on every write.
-        let rest = |page: &Page| {
-            let bytes = *page.bytes();
-            [&bytes[..24], &bytes[32..92], &bytes[100..]].concat()
-        };
-        let old = self.pin.as_ref().and_then(Version::page_one);
-        old.is_some_and(|old| rest(old) == rest(new))
-    }
-
     /// Creates the write set that deletes the database.
     fn delete_database(&mut self, base: u64) {
         let Some(old) = self.page_one() else { return };
@@ -864,6 +848,17 @@ impl Connection {
 
     /// Records that the open transaction deletes the database. Returns an error message if it cannot.
     pub(crate) fn request_delete(&mut self) -> Result<(), &'static str> {
+        self.may_delete()?;
+        self.delete_requested = true;
+        Ok(())
+    }
+
+    pub(crate) fn is_delete_requested(&self) -> bool {
+        self.delete_requested
+    }
+
+    /// Checks that the open transaction can delete the database.
+    pub(crate) fn may_delete(&self) -> Result<(), &'static str> {
         if self.writing.is_none() {
             return Err(
                 "PRAGMA delete_database must be run in a write transaction. \
@@ -875,7 +870,6 @@ impl Connection {
                 "PRAGMA delete_database must be the only statement run in the transaction.",
             );
         }
-        self.delete_requested = true;
         Ok(())
     }
 

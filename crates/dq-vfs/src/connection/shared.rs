@@ -44,6 +44,8 @@ pub(crate) struct Shared {
     pub(crate) wanted_replacement: Cell<bool>,
     /// See [`Db::has_met_duplicates_trigger`](crate::Db::has_met_duplicates_trigger).
     pub(crate) has_met_duplicates_trigger: Cell<bool>,
+    /// Whether a [`last_insert_rowid()`](crate::functions::row_id) of 0 stands for an unknown value.
+    pub(crate) has_lost_row_id: Cell<bool>,
     /// Whether an extension may have added functions.
     pub(crate) is_extended: bool,
     pub(crate) temp: Arc<TempStore>,
@@ -69,6 +71,7 @@ impl Shared {
             allows_writable_schema: Cell::new(false),
             wanted_replacement: Cell::new(false),
             has_met_duplicates_trigger: Cell::new(false),
+            has_lost_row_id: Cell::new(false),
             is_extended: false,
             temp,
             reads: ReadSet::default(),

@@ -171,15 +171,13 @@ unsafe fn pragma(file: *mut sqlite3_file, args: *mut *mut c_char) -> c_int {
     // SAFETY: guaranteed by the caller.
     let (name, argument) = unsafe { (CStr::from_ptr(*args.add(1)), *args.add(2)) };
     let message = if name.to_bytes().eq_ignore_ascii_case(b"delete_database") {
-        if !argument.is_null() {
-            return sqlite::SQLITE_NOTFOUND;
-        }
         // SAFETY: guaranteed by the caller.
         let shared = unsafe { shared(file) };
         if shared.refuses_replacement() {
             return sqlite::SQLITE_AUTH;
         }
-        match shared.connection.borrow_mut().request_delete() {
+        match shared.connection.borrow().may_delete() {
+            _ if !argument.is_null() => "PRAGMA delete_database takes no argument.",
             Ok(()) => return sqlite::SQLITE_OK,
             Err(message) => message,
         }

@@ -310,10 +310,6 @@ fn mmap_size_round_trips() {
 fn unknown_pragmas_are_left_to_sqlite() {
     let mut open = OpenFile::main(version(1, 1), Write::None);
     assert_eq!(open.pragma(c"user_version", None), (SQLITE_NOTFOUND, None));
-    assert_eq!(
-        open.pragma(c"delete_database", Some(c"1")),
-        (SQLITE_NOTFOUND, None)
-    );
     let (rc, message) = open.pragma(c"Locking_Mode", Some(c"exclusive"));
     assert_eq!(rc, SQLITE_ERROR);
     assert!(message.is_some());

@@ -3,6 +3,7 @@
 pub(crate) mod admin;
 pub(crate) mod math;
 pub(crate) mod random;
+pub(crate) mod row_id;
 pub(crate) mod stubs;
 
 use std::ffi::{CStr, CString, c_int, c_void};

@@ -163,6 +163,7 @@ impl Db {
             let mut registered = Registered::on(db).map_err(Error::from_code)?;
             check(math::complete(db, &registered))?;
             check(random::add(db, &registered))?;
+            check(crate::functions::row_id::register(db, &registered, shared))?;
             check(admin::register_put_pages(db, shared))?;
             check(admin::register_declared_types(db))?;
             if entered.shared().is_extended {
@@ -274,6 +275,9 @@ impl Db {
             sqlite::sqlite3_prepare_v3(entered.db(), start, length, 0, &mut stmt, &mut tail)
         });
         entered.check(rc).map_err(|mut error| {
+            if error.message.starts_with(b"foreign key mismatch") {
+                entered.explain_mismatch(&mut error);
+            }
             if is_too_large {
                 error.message = b"out of memory: preparing this statement takes more than --client-memory-mib; split it, or \
                     pass a long list as one JSON parameter for json_each".to_vec();

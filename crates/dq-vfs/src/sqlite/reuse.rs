@@ -34,6 +34,10 @@ pub struct Actions {
     pub rolls_back: bool,
     /// It is SAVEPOINT, RELEASE or ROLLBACK TO.
     pub controls_savepoint: bool,
+    /// It is ROLLBACK TO.
+    pub rolls_back_to: bool,
+    /// It is `PRAGMA delete_database`.
+    pub deletes_database: bool,
     /// It calls a function that is not built into SQLite's core, and may therefore have any effect.
     pub calls_extension: bool,
     /// It switches foreign keys off, which has no effect inside a transaction.
@@ -103,7 +107,10 @@ impl StatementEffects {
                 actions.begins = operation == Some(b"BEGIN");
                 actions.rolls_back = operation == Some(b"ROLLBACK");
             }
-            (sqlite::SQLITE_SAVEPOINT, _) => actions.controls_savepoint = true,
+            (sqlite::SQLITE_SAVEPOINT, [operation, _]) => {
+                actions.controls_savepoint = true;
+                actions.rolls_back_to = operation == Some(b"ROLLBACK");
+            }
             (sqlite::SQLITE_FUNCTION, [_, name]) => {
                 let registered = self.registered.get().zip(name);
                 actions.calls_extension |=
@@ -112,6 +119,11 @@ impl StatementEffects {
             (sqlite::SQLITE_READ, [table, _]) => {
                 let registered = self.registered.get().zip(table);
                 actions.calls_extension |= registered.is_some_and(|(it, name)| it.has_module(name));
+            }
+            (sqlite::SQLITE_PRAGMA, [Some(name), None])
+                if name.eq_ignore_ascii_case(b"delete_database") =>
+            {
+                actions.deletes_database = true;
             }
             (sqlite::SQLITE_SELECT | sqlite::SQLITE_RECURSIVE, _)
             | (sqlite::SQLITE_PRAGMA, [_, None]) => {}
@@ -162,6 +174,7 @@ impl Entered<'_> {
             sqlite::sqlite3_set_last_insert_rowid(self.db(), 0);
             sqlite::sqlite3_total_changes(self.db())
         };
+        self.shared().has_lost_row_id.set(false);
         let changes_before = &self.shared().effects.changes_before;
         if changes_before.get() == 0 && total != 0 {
             // SQLite cannot reset these two counters, so we override its functions with ones that subtract an offset.

@@ -310,6 +310,7 @@ impl Stmt {
         }
         entered.connection().take_damaged();
         entered.refresh_schema()?;
+        entered.check_after_delete(self.actions, self.shape.readonly)?;
         let noted = &entered.shared().effects.actions;
         noted.take();
         // SAFETY: the statement is open, and this thread has entered its connection.
@@ -341,6 +342,9 @@ impl Stmt {
                 // SAFETY: as above.
                 unsafe { sqlite::sqlite3_reset(self.stmt) };
                 Err(entered.error(sqlite::SQLITE_IOERR))
+            }
+            sqlite::SQLITE_DONE if self.actions.deletes_database => {
+                (entered.request_delete(self.shape.columns)).map(|()| Step::Done)
             }
             sqlite::SQLITE_ROW => Ok(Step::Row),
             sqlite::SQLITE_DONE => Ok(Step::Done),

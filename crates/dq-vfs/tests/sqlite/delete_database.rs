@@ -68,21 +68,49 @@ fn delete_needs_a_write_transaction() {
         let error = node.run(&mut db, sql).unwrap_err();
         assert_eq!(error, failure(1, text), "{sql}");
     }
-    node.must(&mut db, "ROLLBACK; PRAGMA delete_database = 1");
+    node.must(&mut db, "ROLLBACK");
     assert_eq!(node.integer(&mut db, "SELECT count(*) FROM t"), 1);
 }
 
 #[test]
-fn delete_is_ignored_with_other_changes() {
+fn delete_that_cannot_do_what_was_asked_fails() {
     let (mut node, mut db) = filled();
     for sql in [
-        "BEGIN IMMEDIATE; PRAGMA delete_database; INSERT INTO t VALUES (2); COMMIT",
-        "BEGIN; INSERT INTO t VALUES (3); PRAGMA delete_database; COMMIT",
+        "PRAGMA delete_database; INSERT INTO t VALUES (2)",
+        "PRAGMA delete_database; CREATE TABLE u (y)",
+        "PRAGMA delete_database; PRAGMA user_version = 9",
+        "INSERT INTO t VALUES (3); PRAGMA delete_database",
+        "SAVEPOINT a; PRAGMA delete_database; ROLLBACK TO a",
+        "PRAGMA delete_database = 1",
+        "PRAGMA temp.delete_database",
     ] {
-        node.must(&mut db, sql);
+        let error = node
+            .run(&mut db, &format!("BEGIN IMMEDIATE; {sql}"))
+            .unwrap_err();
+        let text = String::from_utf8(error.message).unwrap();
+        assert!(text.contains("PRAGMA delete_database"), "{sql}: {text}");
+        // A program may ignore the error.
+        let _ = node.run(&mut db, "COMMIT");
+        assert_ne!(node.integer(&mut db, "SELECT count(*) FROM t"), 0, "{sql}");
     }
-    assert!(node.log.iter().all(|write_set| !write_set.delete_database));
-    assert_eq!(node.integer(&mut db, "SELECT count(*) FROM t"), 3);
+}
+
+#[test]
+fn delete_takes_effect_only_if_it_runs() {
+    let (mut node, mut db) = filled();
+    node.must(&mut db, "BEGIN IMMEDIATE; EXPLAIN PRAGMA delete_database");
+    db.grant(node.grant());
+    let mut prepared = prepare(&mut db, "PRAGMA delete_database");
+    node.must(&mut db, "COMMIT");
+    db.grant(node.grant());
+    prepared.step().unwrap_err();
+    drop(prepared);
+    assert_eq!(node.integer(&mut db, "SELECT count(*) FROM t"), 1);
+
+    let sql =
+        "BEGIN IMMEDIATE; SAVEPOINT a; PRAGMA delete_database; SELECT * FROM t; RELEASE a; COMMIT";
+    node.must(&mut db, sql);
+    assert!(node.head.is_empty_database());
 }
 
 #[test]

@@ -20,7 +20,10 @@ pub(crate) const COSTS: std::ops::RangeInclusive<i64> = 4..=15;
 pub(crate) const PASSWORD_MAX: usize = 72;
 
 /// rqlite's permissions for features that dq's HTTP does not have. They grant nothing.
-const UNUSED: [&str; 5] = [
+const UNUSED: [&str; 8] = [
+    "demote",
+    "promote",
+    "optimize",
     "join",
     "join-read-only",
     "join-read-replica",

@@ -11,6 +11,9 @@ use dq_wire::RequestReport;
 /// Time between two samples.
 pub(crate) const INTERVAL: Duration = Duration::from_secs(10);
 
+/// A latency of this many ms stands for any longer one too, since the last bucket has no bound.
+pub(super) const LATENCY_MAX_MS: u64 = BOUNDS_US[BOUNDS_US.len() - 1] / 1000;
+
 /// One hour of samples.
 const SAMPLES_MAX: usize = 361;
 

@@ -25,8 +25,8 @@ pub(super) struct Pattern<'l> {
     database: &'l str,
     /// The SQL without its literals.
     pattern: String,
-    /// The SQL, if it is the same in all of them.
-    sql: Option<&'l str>,
+    /// The SQL of the slowest.
+    sql: &'l str,
     count: usize,
     /// The longest duration.
     ms: f64,
@@ -82,7 +82,7 @@ impl Log {
                 patterns.push(Pattern {
                     database,
                     pattern: pattern.clone(),
-                    sql: Some(&one.sql),
+                    sql: &one.sql,
                     count: 0,
                     ms: 0.0,
                     time_ms: ended.as_millis(),
@@ -91,9 +91,11 @@ impl Log {
                 patterns.len() - 1
             });
             let pattern = &mut patterns[place];
-            pattern.sql = pattern.sql.filter(|sql| *sql == one.sql);
             pattern.count += 1;
-            pattern.ms = pattern.ms.max(one.duration.as_secs_f64() * 1000.0);
+            let ms = one.duration.as_secs_f64() * 1000.0;
+            if ms > pattern.ms {
+                (pattern.ms, pattern.sql) = (ms, &one.sql);
+            }
         }
         patterns
     }

@@ -117,11 +117,7 @@ impl Sql {
         // Requests have a timeout of their own.
         let config = config.request_timeout(None);
         Sql {
-            sessions: Sessions::new(
-                config,
-                node.readers().pools().clone(),
-                node.address().to_owned(),
-            ),
+            sessions: Sessions::new(config, node.readers().clone(), node.address().to_owned()),
             readers: node.readers().clone(),
             streams: Quota::new(streams),
             queries: Quota::new(watch::WATCHES_MAX),

@@ -3,7 +3,8 @@
 //! ```json
 //! {"results": [{"last_insert_id": 1, "rows_affected": 1},
 //!              {"columns": ["a"], "types": ["integer"], "values": [[1], [2]]},
-//!              {"error": "no such table: t"}]}
+//!              {"error": "no such table: t",
+//!               "error_v2": {"message": "no such table: t", "sqlite": {"code": 1, "extended_code": 1}}}]}
 //! ```
 //!
 //! The node limits rows and error messages to [`RESPONSE_MAX`] bytes together, by the sizes of their values. Escapes and
@@ -36,6 +37,18 @@ pub(super) struct ResultFormat {
     pub(super) blob_array: bool,
     /// The duration of each statement.
     pub(super) timings: bool,
+    errors: ErrorFormat,
+}
+
+/// The fields of a failed statement's result.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+enum ErrorFormat {
+    #[default]
+    Both,
+    /// Only `error`.
+    V1,
+    /// Only `error_v2`.
+    V2,
 }
 
 impl ResultFormat {
@@ -44,6 +57,11 @@ impl ResultFormat {
             associative: parameters.has("associative"),
             blob_array: parameters.has("blob_array"),
             timings: parameters.has("timings"),
+            errors: match parameters.get("errors") {
+                Some("v1" | "V1") => ErrorFormat::V1,
+                Some("v2" | "V2") => ErrorFormat::V2,
+                _ => ErrorFormat::Both,
+            },
         }
     }
 }
@@ -102,7 +120,9 @@ impl Results {
         for result in batch::Results::from_bytes(encoded) {
             let (result, micros) = match result {
                 Ok(result) => result,
-                Err(error) => return self.error(&format!("bad response: {error}; {UNKNOWN}")),
+                Err(error) => {
+                    return self.error(&format!("bad response: {error}; {UNKNOWN}"), None);
+                }
             };
             let took = Duration::from_micros(micros);
             match result {
@@ -111,14 +131,16 @@ impl Results {
                     message,
                     completed,
                 } => {
-                    let text = describe(&Error::failure(code, message), is_query);
-                    self.error(&match completed {
+                    let error = Error::failure(code, message);
+                    let text = describe(&error, is_query);
+                    let text = match completed {
                         1.. if !is_query => format!(
                             "{text}; this is statement {} of the script, and those before it were executed",
                             u64::from(completed) + 1
                         ),
                         _ => text,
-                    });
+                    };
+                    self.error(&text, error.sqlite_code());
                 }
                 ScriptResult::Done {
                     last_insert_id,
@@ -133,7 +155,7 @@ impl Results {
                     if self.rows(&types, rows, took).is_err() {
                         self.out.truncate(mark);
                         let took_effect = writes && !options.transaction;
-                        self.error(&batch::too_large(RESPONSE_MAX, took_effect));
+                        self.error(&batch::too_large(RESPONSE_MAX, took_effect), None);
                     } else if writes && self.is_rolled_back {
                         self.out.pop();
                         self.put(&format!(",{ROLLED_BACK}}}"));
@@ -143,23 +165,36 @@ impl Results {
         }
     }
 
-    /// Adds the result of a statement that failed.
-    pub(super) fn error(&mut self, message: &str) {
+    /// Adds the result of a statement that failed, with SQLite's extended code if it has one.
+    pub(super) fn error(&mut self, message: &str, code: Option<i32>) {
         self.separate();
-        self.put("{\"error\":");
-        let mark = self.out.len();
-        if self.json(message).is_err() {
-            self.out.truncate(mark);
-            let short: String = message.chars().take(MESSAGE_MIN).collect();
-            self.put(&to_json(&short));
+        let mut text = to_json(&message);
+        if self.reserve(2 * text.len()).is_err() {
+            text = to_json(&String::from_iter(message.chars().take(MESSAGE_MIN)));
         }
-        self.put("}");
+        let codes = code
+            .filter(|code| *code != 0)
+            .map_or_else(String::new, |code| {
+                format!(
+                    ",\"sqlite\":{{\"code\":{},\"extended_code\":{code}}}",
+                    code & 0xff
+                )
+            });
+        let (v1, v2) = (
+            format!("\"error\":{text}"),
+            format!("\"error_v2\":{{\"message\":{text}{codes}}}"),
+        );
+        self.put(&match self.form.errors {
+            ErrorFormat::Both => format!("{{{v1},{v2}}}"),
+            ErrorFormat::V1 => format!("{{{v1}}}"),
+            ErrorFormat::V2 => format!("{{{v2}}}"),
+        });
     }
 
     /// Adds the same error for this many statements, or for as many as fit.
     pub(super) fn repeat_error(&mut self, message: &str, count: usize) {
-        for _ in 0..count.min(RESPONSE_MAX / (message.len() + 16)) {
-            self.error(message);
+        for _ in 0..count.min(RESPONSE_MAX / (2 * message.len() + 48)) {
+            self.error(message, None);
         }
     }
 
@@ -398,7 +433,7 @@ mod tests {
 
     fn written(form: ResultFormat, rows: &[[ValueRef<'_>; 2]]) -> String {
         let mut results = Results::new(form);
-        results.error("no \"such\" table");
+        results.error("no \"such\" table", Some(2067));
         let mut table = results.table(Vec::new());
         for row in rows {
             let cells = ["a", "b"].into_iter().zip(*row);
@@ -420,12 +455,13 @@ mod tests {
         ];
         assert_eq!(
             written(ResultFormat::default(), &rows),
-            r#"{"results":[{"error":"no \"such\" table"},{"columns":["a","b"],"types":["integer","text"],"values":[[null,"x"],[1,"AP8="],[2.0,true]]},{"last_insert_id":7,"rows_affected":1},{}]}"#
+            r#"{"results":[{"error":"no \"such\" table","error_v2":{"message":"no \"such\" table","sqlite":{"code":19,"extended_code":2067}}},{"columns":["a","b"],"types":["integer","text"],"values":[[null,"x"],[1,"AP8="],[2.0,true]]},{"last_insert_id":7,"rows_affected":1},{}]}"#
         );
         let form = ResultFormat {
             associative: true,
             blob_array: true,
             timings: false,
+            errors: ErrorFormat::V1,
         };
         assert_eq!(
             written(form, &rows[1..2]),

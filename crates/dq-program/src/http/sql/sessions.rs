@@ -4,13 +4,14 @@
 
 use std::collections::HashMap;
 use std::net::IpAddr;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use dq_client::internals::batch::{self, Encoded};
-use dq_client::internals::{Attempts, PoolGroup, RetryOn};
+use dq_client::internals::{Attempts, RetryOn};
 use dq_client::{Config, Error, ErrorKind, Pool, Result};
 use dq_os::lock;
+use dq_server::internals::Readers;
 use dq_wire::batch::{NO_LEADER, Options};
 use tokio::sync::OwnedSemaphorePermit;
 
@@ -43,7 +44,6 @@ const REPEATS_MAX: usize = 4;
 #[derive(Debug)]
 pub(super) struct Sessions {
     config: Config,
-    pools: Arc<PoolGroup>,
     /// The address of this node.
     address: String,
     databases: Mutex<HashMap<(String, Level), Arc<Database>>>,
@@ -55,10 +55,7 @@ pub(super) struct Sessions {
     /// and neither can a follower of C dqlite.
     is_current: AtomicBool,
     is_probing: AtomicBool,
-    /// The number of queries that accept stale data and were answered by the leader, because this node could not.
-    forwarded: AtomicU64,
-    /// How many of those this node is known to have caught up with.
-    caught_up: AtomicU64,
+    readers: Readers,
 }
 
 #[derive(Debug)]
@@ -84,10 +81,9 @@ pub(super) enum Lane {
 }
 
 impl Sessions {
-    pub(super) fn new(config: Config, pools: Arc<PoolGroup>, address: String) -> Arc<Sessions> {
+    pub(super) fn new(config: Config, readers: Readers, address: String) -> Arc<Sessions> {
         Arc::new(Sessions {
             config,
-            pools,
             address,
             databases: Mutex::default(),
             running: FairSemaphore::new(REQUESTS_MAX),
@@ -96,8 +92,7 @@ impl Sessions {
             repeats: FairSemaphore::new(REPEATS_MAX),
             is_current: AtomicBool::new(false),
             is_probing: AtomicBool::new(false),
-            forwarded: AtomicU64::new(0),
-            caught_up: AtomicU64::new(0),
+            readers,
         })
     }
 
@@ -133,13 +128,13 @@ impl Sessions {
     ) -> Result<Vec<u8>> {
         let (database, max_age_ms) = (self.database(access), options.max_age_ms);
         let (mut disconnects, mut turn) = (0, None);
-        if batch.read_only && (max_age_ms > 0 || self.is_current(&database)) {
-            let result = if max_age_ms > 0 {
-                self.run_stale(&database, &batch).await
-            } else {
-                self.run_locally(&database, &batch).await
-            };
-            match result {
+        let is_local = match max_age_ms {
+            _ if !batch.read_only => false,
+            0 => self.is_current(&database),
+            _ => self.readers.catch_up_with_forwarded().await,
+        };
+        if is_local {
+            match self.run_locally(&database, &batch).await {
                 Err(error) if max_age_ms > 0 && error.message() == NO_LEADER => {
                     let message = "stale read: this node has no leader to confirm its data";
                     return Err(Error::new(ErrorKind::NoLeader, message));
@@ -171,7 +166,7 @@ impl Sessions {
                 }
                 done => {
                     if batch.read_only && max_age_ms > 0 {
-                        self.forwarded.fetch_add(1, Ordering::SeqCst);
+                        self.readers.note_forwarded();
                     }
                     return done;
                 }
@@ -186,27 +181,6 @@ impl Sessions {
     pub(super) async fn run_here(&self, access: &Access, batch: Encoded) -> Result<Vec<u8>> {
         let database = self.database(access);
         self.run_locally(&database, &Arc::new(batch)).await
-    }
-
-    /// Runs a query that accepts stale data. While there is a leader, the data is no older than what that has answered in this
-    /// node's place.
-    async fn run_stale(&self, database: &Database, batch: &Arc<Encoded>) -> Result<Vec<u8>> {
-        let forwarded = self.forwarded.load(Ordering::SeqCst);
-        if self.caught_up.load(Ordering::SeqCst) < forwarded {
-            // A spare refuses the query at once, but a confirmation only after seconds.
-            let unconfirmed = self.run_locally(database, batch).await?;
-            let confirmed = match self.confirm(database).await {
-                // The leader may have been lost during the wait.
-                Err(_) => self.confirm(database).await,
-                confirmed => confirmed,
-            };
-            match confirmed {
-                Err(error) if error.message() == NO_LEADER => return Ok(unconfirmed),
-                confirmed => confirmed?,
-            }
-            self.caught_up.fetch_max(forwarded, Ordering::SeqCst);
-        }
-        self.run_locally(database, batch).await
     }
 
     /// Waits until this node has all acknowledged writes.
@@ -255,7 +229,7 @@ impl Sessions {
             all.reserve(kept);
         }
         let config = |size| level.restrict(&self.config, name).pool_size(size);
-        let (pools, name) = (&self.pools, name.as_bytes());
+        let (pools, name) = (self.readers.pools(), name.as_bytes());
         let database = Arc::new(Database {
             running: FairSemaphore::new(DATABASE_REQUESTS_MAX),
             leader: pools.pool(config(pool_size(level)), name),

@@ -256,7 +256,7 @@ impl Query {
         });
         if let Err(error) = written {
             results = Results::new(self.form);
-            results.error(&describe(&error, true));
+            results.error(&describe(&error, true), error.sqlite_code());
         }
         Some(results.finish(None))
     }

@@ -5,6 +5,7 @@
 
 mod header;
 pub(super) mod reader;
+mod title;
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -12,12 +13,13 @@ use std::io::Write;
 use std::path::Path;
 
 use dq_client::{ErrorKind, Session};
+use dq_os::lock;
 use dq_vfs::ColumnRef;
 use encoding_rs::Encoding;
 
 use self::reader::{Failure, Format, OTHER_SEPARATORS, Reader, Row};
 use super::commands::wrong;
-use super::{Shell, ShellError, complain};
+use super::{Activity, Shell, ShellError, complain};
 use crate::sql::insert_batch::Batch;
 use crate::sql::literal::{literal, quoted};
 use crate::sql::{STATEMENT_BYTES_MAX, decode};
@@ -45,6 +47,8 @@ enum ImportError {
     Busy(ShellError),
     /// A problem, and what the user can do about it.
     WithAdvice(String, String),
+    /// The same, unless the columns' names were taken from a title. The number is their line.
+    MaybeTitle(String, String, usize),
 }
 
 impl From<ShellError> for ImportError {
@@ -125,6 +129,21 @@ impl<W: Write> Shell<'_, W> {
             ImportError::WithAdvice(problem, advice) => {
                 format!("{problem}; nothing was imported: {advice}")
             }
+            ImportError::MaybeTitle(problem, advice, names) => {
+                // A pipe cannot be read again.
+                let again = file.is_file().then(|| File::open(file).ok()).flatten();
+                let again = again.map(|it| decode::text(it, import.encoding.or(self.encoding)));
+                let advice = match again.and_then(|text| title::find_start(text, import)) {
+                    Some(start) if start.line > names && start.has_names => {
+                        format!(
+                            "--skip {} takes the columns from line {}",
+                            start.skip, start.line
+                        )
+                    }
+                    _ => advice,
+                };
+                format!("{problem}; nothing was imported: {advice}")
+            }
         };
         if !within {
             self.link.roll_back();
@@ -162,7 +181,10 @@ impl<W: Write> Shell<'_, W> {
             columns.names = self.create((table, &full_name), &row, import)?;
             columns.line = Some(row.line);
             separator_check.add(&row, import);
-            more = next(rows, &mut row)?;
+            let is_split = row.len() > 1;
+            more = rows
+                .read(&mut row)
+                .map_err(|failure| refusal(failure, is_split))?;
         } else if more && has_names(&row, &columns.names) {
             let text = "the first row has the names of the columns, and is imported too: add --skip 1 to leave it out";
             complain(table, &text);
@@ -170,6 +192,7 @@ impl<W: Write> Shell<'_, W> {
             let text = format!("the file has no rows after --skip {}", import.skip);
             complain(table, &text);
         }
+        let interrupt = self.link.interrupt.clone();
         let mut sender = Inserter {
             session: self.link.session()?,
             batch: Batch::new(&full_name, &columns.names.join(",")),
@@ -189,7 +212,14 @@ impl<W: Write> Shell<'_, W> {
                 first_empty = if empty == 0 { row.line } else { first_empty };
                 empty += 1;
             }
-            more = next(rows, &mut row).map_err(|refusal| sender.earliest(refusal))?;
+            if lock(&interrupt).state == Activity::Interrupted {
+                return Err(wrong("interrupted".to_owned()).into());
+            }
+            let is_split = row.len() > 1;
+            let read = rows
+                .read(&mut row)
+                .map_err(|failure| refusal(failure, is_split));
+            more = read.map_err(|refusal| sender.earliest(refusal))?;
         }
         if empty > 0 {
             let text =
@@ -317,7 +347,7 @@ fn begin(rows: &mut Rows, row: &mut Row, import: Import) -> Result<bool, ImportE
     let mut left = import.skip;
     let read = |rows: &mut Rows, row: &mut Row, left| match left {
         0 => next(rows, row),
-        _ => rows.skip(row).map_err(refusal),
+        _ => rows.skip(row).map_err(|failure| refusal(failure, false)),
     };
     let mut more = read(rows, row, left)?;
     // Excel may declare the separator on a line of its own.
@@ -345,10 +375,11 @@ fn stated_separator(row: &Row) -> Option<u8> {
 }
 
 fn next(rows: &mut Rows, row: &mut Row) -> Result<bool, ImportError> {
-    rows.read(row).map_err(refusal)
+    rows.read(row).map_err(|failure| refusal(failure, false))
 }
 
-fn refusal(failure: Failure) -> ImportError {
+/// `is_split` says whether the separator has split the row before, and so is the right one.
+fn refusal(failure: Failure, is_split: bool) -> ImportError {
     match failure {
         Failure::Input(line, column, error) => {
             let column = column + 1;
@@ -368,7 +399,7 @@ fn refusal(failure: Failure) -> ImportError {
             if opened < line {
                 problem += &format!(", or a quote in line {opened} is not closed");
             }
-            if SEPARATORS.contains(&byte) {
+            if SEPARATORS.contains(&byte) && !(is_split && byte == b'\t') {
                 let advice = format!("add --separator '{}'", byte.escape_ascii());
                 ImportError::WithAdvice(problem, advice)
             } else {
@@ -401,9 +432,10 @@ fn doubtful_header(row: &Row, import: Import) -> Option<ImportError> {
     let named = row.values().filter(|name| !name.trim_ascii().is_empty());
     if row.len() > 1 && named.count() <= 1 {
         let count = row.len();
-        return Some(ImportError::WithAdvice(
+        return Some(ImportError::MaybeTitle(
             format!("line {line} has names for fewer than two of {count} columns"),
             format!("--skip {line} starts after it; if it is right, create the table first"),
+            line,
         ));
     }
     let (other, count) = other_separator(row, import)?;
@@ -444,12 +476,18 @@ impl Columns {
             format!("line {line} has {fields} fields, but table {table} has {count} columns");
         let advice = match (other_separator(row, import), self.line) {
             (Some((other, _)), _) => format!("--separator '{}' may be right", other.escape_ascii()),
-            (None, Some(names)) if fields > count => {
-                format!("the columns are those of line {names}; --skip {names} starts after it")
+            (None, Some(names)) if fields > count && count == 1 => {
+                format!("the column is that of line {names}; --skip {names} starts after it")
             }
+            (None, Some(names)) if fields > count => format!(
+                "the columns are those of line {names}; quote any value that contains the separator, or create the table first"
+            ),
             (None, _) if fields < count => "--fill uses NULL for missing values".to_owned(),
             _ => return ImportError::ShellError(wrong(text)),
         };
-        ImportError::WithAdvice(text, advice)
+        match self.line {
+            Some(names) => ImportError::MaybeTitle(text, advice, names),
+            None => ImportError::WithAdvice(text, advice),
+        }
     }
 }

@@ -17,7 +17,7 @@ use self::grid::{BOX, COLUMN, Grid, MARKDOWN, TABLE, Width};
 use self::plan::Step;
 use self::sink::Sink;
 use super::ShellError;
-use super::connection::{Activity, SharedInterrupt};
+use super::interrupt::{Activity, SharedInterrupt};
 use crate::sql::format::{plain, quoted, shown, stored, visible};
 use crate::sql::literal;
 

@@ -328,16 +328,37 @@ fn temporary_table_does_not_start_the_snapshot() {
 }
 
 #[test]
+fn hidden_call_of_last_insert_rowid_is_right_or_fails() {
+    let fixture = Fixture::start();
+    fixture.pool.run("CREATE TABLE line (id DEFAULT (last_insert_rowid())); CREATE VIEW v AS SELECT last_insert_rowid() AS a");
+    let mut client = fixture.client();
+    client.run("INSERT INTO t (id) VALUES (41)");
+    for _ in 0..2 {
+        fixture.lose("FROM v");
+        assert_eq!(client.query("SELECT a FROM v"), r#"ROWS "a" | i41"#);
+    }
+    // The response to a query does not have the id.
+    client.query(&format!("{INSERT} RETURNING id"));
+    fixture.lose("INTO line");
+    assert_contains!(
+        client.exec("INSERT INTO line DEFAULT VALUES"),
+        "last_insert_rowid() was lost"
+    );
+    client.run(INSERT);
+    client.run("INSERT INTO line DEFAULT VALUES");
+    assert_eq!(fixture.pool.rows::<i64>("SELECT id FROM line"), [43]);
+}
+
+#[test]
 fn lost_counters_are_refused_until_they_are_set_again() {
     let fixture = Fixture::start();
     let mut client = fixture.client();
     fixture.lose_response();
     client.run(INSERT);
     let child = "INSERT INTO t (n) VALUES (last_insert_rowid())";
-    assert_contains!(
-        client.exec(child),
-        "FAILURE 1 ",
-        "last_insert_rowid() was lost"
+    assert_eq!(
+        client.query("SELECT last_insert_rowid() AS a"),
+        r#"ROWS "a" | i1"#
     );
     assert_contains!(client.query("SELECT changes()"), "changes() was lost");
     client.run(&format!("{INSERT}; {child}"));
@@ -389,4 +410,14 @@ fn restricted_rights_stay_restricted() {
     fails_with(23, reader.execute(INSERT, ()));
     fails_with(23, reader.cluster().dump("other"));
     assert_eq!(fixture.count(), 0);
+}
+
+#[test]
+fn ctrl_c_cancels_a_write_through_the_proxy() {
+    let fixture = Fixture::start();
+    crate::sql::ctrl_c::cancels_a_write(
+        fixture.proxy.address(),
+        fixture.node.address(),
+        &fixture.pool,
+    );
 }

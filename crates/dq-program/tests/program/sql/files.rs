@@ -154,6 +154,19 @@ fn import_rejects_ambiguous_files_and_suggests_an_option() {
         ),
         (b"Title\na,b\n1,2\n", "line 2 has 2 fields", skip, "1|2"),
         (
+            b"Bank,,\nAccount,7,\n\n\"To\nday\",,\na,b,c\n1,2,\n4,5,6\n",
+            "from line 6",
+            "--skip 4",
+            "1|2|\n4|5|6",
+        ),
+        (
+            b"Account,7\nName,x\nNote\na,b,c\n1,2,3\n",
+            "from line 4",
+            "--skip 3",
+            "1|2|3",
+        ),
+        (b"a,b\n\"1,0\"\t,2\n", "imported: --trim", "--trim", "1,0|2"),
+        (
             b"a\n1\n2 \xFC\n",
             "line 3, column 3",
             "--encoding windows-1252",

@@ -11,6 +11,7 @@ use dq_blackbox::{assert_contains, needs, or_return};
 use dq_client::TxMode;
 
 mod commands;
+pub(crate) mod ctrl_c;
 mod dumps;
 mod files;
 mod scripts;

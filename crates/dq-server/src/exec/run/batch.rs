@@ -633,7 +633,9 @@ impl Run<'_> {
                 size += json_growth(&prepared.stmt);
             }
             if results.reserve(size, options) {
-                let values = prepared.classes.values(&prepared.stmt, TypedNull::Exact);
+                let values = prepared
+                    .classes
+                    .values(&prepared.stmt, TypedNull::Exact, false);
                 results.encoder.push_row(values);
                 results.row_count += 1;
                 // A value that SQLite had no memory to expand reads as empty.

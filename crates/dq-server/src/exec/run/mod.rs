@@ -507,11 +507,12 @@ impl Run<'_> {
                         return stopped(outcome, batch.discard());
                     }
                     Stepped::Row => {
-                        batch.push_values(
-                            prepared
-                                .classes
-                                .values(&prepared.stmt, self.rights.typed_null),
-                        );
+                        batch.push_values(prepared.classes.values(
+                            &prepared.stmt,
+                            self.rights.typed_null,
+                            self.rights.follows_c_dqlite
+                                && self.rights.typed_null != TypedNull::Exact,
+                        ));
                         // A value that SQLite had no memory to expand reads as empty.
                         if MemoryBudget::was_exceeded() {
                             undo(db, &mut prepared.stmt);

@@ -160,6 +160,7 @@ impl EventLoop {
             ReaderMail::Watch(watched) => self.parts.reads.watch_pages(*watched),
             ReaderMail::Confirm(id, bell) => self.parts.reads.confirm(id, bell),
             ReaderMail::WatchEnded(name, id) => self.parts.reads.watch_ended(&name, id),
+            ReaderMail::Activate => self.parts.reads.activate(),
             ReaderMail::ReaderPin(pin) => {
                 let old = self.parts.reads.opened(pin);
                 self.hold(old);

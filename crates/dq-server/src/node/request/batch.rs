@@ -292,6 +292,7 @@ impl Replica {
     /// Schedules the next job of a batch. An open transaction that has written keeps the write lock.
     fn next_in_batch(&mut self, conn: &mut Conn, name: &Bytes) {
         let has_written = conn.transaction_is(Transaction::is_writing);
+        let is_withdrawn = conn.cancels_write();
         let handle = conn.session.as_ref().and_then(|it| it.handle.as_deref());
         let (Some(request), Some(handle)) = (&mut conn.request, handle) else {
             return ruled_out("a batch has the SQLite connection between its jobs");
@@ -304,6 +305,8 @@ impl Replica {
                 INTERRUPTED,
                 crate::node::sessions::activity::CANCELLED_BY_OPERATOR,
             );
+        } else if let (true, Work::Batch(batch)) = (is_withdrawn, &mut *work) {
+            batch.cancel(INTERRUPTED, "interrupted");
         }
         request.source = work.source();
         request.time = RunTime::default();

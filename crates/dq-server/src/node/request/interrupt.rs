@@ -91,7 +91,7 @@ impl Replica {
     ///
     /// - its client shut down its sending side and the grace period is over (we cannot tell whether it is still
     ///   listening, because a closed and a half-closed socket look the same until something is sent);
-    /// - its client sent an INTERRUPT;
+    /// - its client sent an INTERRUPT, which for a write has to be marked;
     /// - it has to release an old version;
     /// - it has exceeded the statement timeout;
     /// - an operator cancelled it.
@@ -100,7 +100,8 @@ impl Replica {
         if conn.dumped.is_some() {
             return self.check_dump(conn);
         }
-        let (has_left, next) = (conn.eof || conn.gone, conn.peek_kind());
+        let is_abandoned = conn.eof || conn.gone || conn.cancels_write();
+        let next = conn.peek_kind();
         let Some(request) = &mut conn.request else {
             return;
         };
@@ -120,7 +121,7 @@ impl Replica {
         let exceeded = times_out.is_some_and(|at| at <= self.now);
         let outdated = session.is_some_and(|session| session.outdated);
         let unwanted = request.only_reads && next == Some(request_type::INTERRUPT);
-        let leaves = has_left || request.is_cancelled;
+        let leaves = is_abandoned || request.is_cancelled;
         let ends = leaves || unwanted || outdated || exceeded;
         if let (State::Running, Some(session), true) = (&request.state, session, ends) {
             request.time.exceeded |= exceeded;

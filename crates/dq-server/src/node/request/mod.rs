@@ -257,6 +257,9 @@ impl Replica {
         match request.state {
             // The remaining rows are not sent; EMPTY ends the exchange.
             State::Sending(_) if request.may_be_cut => self.cancel_rows(conn),
+            State::Running | State::AwaitingLock(_) if conn.cancels_write() => {
+                self.sessions.schedule_check(conn, self.now);
+            }
             State::Running if request.only_reads => self.sessions.schedule_check(conn, self.now),
             _ => {}
         }

@@ -51,6 +51,8 @@ impl Replica {
             supply,
             awaits_replay: self.awaits_replay(),
             awaits_snapshot: self.awaits_snapshot(),
+            has_leader: self.is_serving() || self.raft.members.waiting.hears_leader(),
+            forwarded: 0,
         }
     }
 

@@ -321,6 +321,13 @@ impl Conn {
         let size = usize::try_from(header.body_size()).ok()?;
         (size > 0 && self.buffer.len() - Header::SIZE >= size).then_some(header.kind)
     }
+
+    /// Returns whether the next request cancels the current one, even if that writes.
+    pub fn cancels_write(&self) -> bool {
+        self.peek_kind() == Some(dq_wire::header::request_type::INTERRUPT)
+            && self.buffer[Header::SIZE..]
+                .starts_with(&dq_wire::header::INTERRUPT_WRITE.to_le_bytes())
+    }
 }
 
 impl Session {

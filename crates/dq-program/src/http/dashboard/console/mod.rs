@@ -16,7 +16,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use dq_client::{Cluster, Config};
+use dq_client::Config;
 use dq_os::lock;
 use dq_server::Node;
 use dq_server::internals::Readers;
@@ -33,7 +33,7 @@ use crate::http::quota::Quota;
 use crate::http::response::{Failure, HttpResponse, json, unbuffered};
 use crate::http::sql::Buffer;
 use crate::http::stream::{Stream, StreamWriter};
-use crate::shell::{Activity, Link, SharedInterrupt};
+use crate::shell::{Activity, GRACE, Link, SharedInterrupt};
 
 /// How many scripts may run at once.
 const RUNS_MAX: usize = 16;
@@ -50,17 +50,12 @@ const ID_LENGTH: usize = 32;
 /// The longest pause in a response.
 const HEARTBEAT: Duration = Duration::from_secs(1);
 
-/// How long a cancelled statement gets to end before its connection is closed, which leaves a write's outcome unknown.
-const GRACE: Duration = Duration::from_secs(3);
-
 /// The pause before a cancellation is repeated, since it does nothing if it comes just before its statement.
 const CANCEL_AGAIN: Duration = Duration::from_millis(100);
 
 /// Serves the console.
 pub(in crate::http) struct Console {
     config: Config,
-    /// Has the node's own rights, which cancelling needs.
-    cluster: Arc<Cluster<'static>>,
     readers: Readers,
     running: Quota,
     /// The ids of the latest scripts, each with the means to cancel it while it runs.
@@ -69,19 +64,13 @@ pub(in crate::http) struct Console {
 
 impl Console {
     /// `config` is that of a client of the cluster.
-    pub(in crate::http) fn new(
-        config: Config,
-        cluster: Arc<Cluster<'static>>,
-        node: &Node,
-        foreign_keys: bool,
-    ) -> Console {
+    pub(in crate::http) fn new(config: Config, node: &Node, foreign_keys: bool) -> Console {
         let mut config = config.request_timeout(None).pool_size(1);
         if !foreign_keys {
             config = config.setup("PRAGMA foreign_keys = OFF");
         }
         Console {
             config,
-            cluster,
             readers: node.readers().clone(),
             running: Quota::new(RUNS_MAX),
             runs: Mutex::default(),
@@ -102,9 +91,8 @@ impl Console {
         let config = access.level().restrict(&self.config, access.database());
         let pool = config.connect_lazy(self.readers.members(), access.database());
         let (interrupt, (events, lines)) = (SharedInterrupt::default(), mpsc::channel(1));
-        let mut link = Link::new(pool, interrupt.clone());
-        link.reports_id = true;
-        let (cluster, is_stopping) = (self.cluster.clone(), Arc::<AtomicBool>::default());
+        let link = Link::new(pool, interrupt.clone());
+        let is_stopping = Arc::<AtomicBool>::default();
         let script = Script::new(link, access.clone(), events, is_stopping.clone());
         let (may_create, held) = (parameters.has("create"), (permit, client.keep()));
         let running = spawn_blocking(move || {
@@ -120,10 +108,7 @@ impl Console {
                     () = stopping => is_stopping.store(true, Ordering::Relaxed),
                 }
             };
-            tokio::join!(
-                forward(lines, &out),
-                supervise(running, stop, &interrupt, &cluster)
-            );
+            tokio::join!(forward(lines, &out), supervise(running, stop, &interrupt));
         });
         Ok(unbuffered("application/jsonl", content))
     }
@@ -175,7 +160,6 @@ async fn supervise(
     mut running: JoinHandle<()>,
     stop: impl Future<Output = ()>,
     interrupt: &SharedInterrupt,
-    cluster: &Arc<Cluster<'static>>,
 ) {
     tokio::select! {
         _ = &mut running => return,
@@ -183,24 +167,20 @@ async fn supervise(
     }
     let patience = Instant::now() + GRACE;
     loop {
-        let (interrupt, cluster) = (interrupt.clone(), cluster.clone());
-        let _ = spawn_blocking(move || end_statement(&interrupt, &cluster, patience)).await;
+        let interrupt = interrupt.clone();
+        let _ = spawn_blocking(move || end_statement(&interrupt, patience)).await;
         if timeout(CANCEL_AGAIN, &mut running).await.is_ok() {
             return;
         }
     }
 }
 
-/// Tries once to end the running statement. It may have ended already, or be committing, so errors mean nothing.
-fn end_statement(interrupt: &SharedInterrupt, cluster: &Cluster<'_>, patience: Instant) {
-    let shared = lock(interrupt);
-    let (handle, id) = (shared.handle.clone(), shared.id.clone());
-    drop(shared);
-    match (handle, id) {
-        (None, _) => {}
-        (Some(handle), _) if Instant::now() >= patience => handle.give_up(),
-        // A write ignores its own client's interrupt, and runs on for a while after its connection has closed.
-        (_, Some((address, id))) => drop(cluster.end_statement_at(&address, id)),
-        (Some(handle), None) => drop(handle.interrupt()),
+/// Tries once to end the running statement.
+fn end_statement(interrupt: &SharedInterrupt, patience: Instant) {
+    let handle = lock(interrupt).handle.clone();
+    match handle {
+        Some(handle) if Instant::now() >= patience => handle.give_up(),
+        Some(handle) => _ = handle.cancel(),
+        None => {}
     }
 }

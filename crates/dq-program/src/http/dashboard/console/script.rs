@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 use bytes::Bytes;
-use dq_wire::codes::CORRUPT;
+use dq_wire::codes::{CONSTRAINT, CORRUPT};
 use dq_wire::rights::{REFUSAL_PREFIX, Right};
 use serde::Serialize;
 use tokio::sync::mpsc::Sender;
@@ -14,8 +14,9 @@ use super::table::Table;
 use crate::http::auth::{Access, Level, Permission};
 use crate::http::client::STOPPING;
 use crate::load::has_schema;
+use crate::settings::changes_setting;
 use crate::shell::{Link, ShellError};
-use crate::sql::classify::{Effect, StatementKind, controls_transaction, is_setting};
+use crate::sql::classify::{Effect, StatementKind, controls_transaction, may_write};
 use crate::sql::splitter::{Statement, begins_with};
 use crate::sql::{hint, statements};
 
@@ -46,10 +47,14 @@ enum Event {
     /// It has succeeded.
     Done {
         table: Option<Table>,
-        changes: Option<i64>,
+        changes: Option<Changes>,
         writes: bool,
         ms: f64,
     },
+    /// It has failed, but these changes stay, as with `OR FAIL`.
+    Kept { changes: Changes },
+    /// The script has ended with a setting, which no statement gets to use.
+    UnusedSetting,
     /// The statements from this number on are undone.
     RolledBack { from: usize },
     /// The last line. An error belongs to the statement that has started, or else to the script.
@@ -57,6 +62,14 @@ enum Event {
         error: Option<String>,
         alters_schema: bool,
     },
+}
+
+/// The rows that a statement has changed.
+#[derive(Serialize)]
+struct Changes {
+    direct: i64,
+    /// Those of triggers, foreign keys and the tables behind a virtual table.
+    indirect: i64,
 }
 
 /// A script's connection, its user, and the way to the page.
@@ -71,6 +84,8 @@ pub(super) struct Script {
     /// Set before the script is cancelled because the node stops.
     is_stopping: Arc<AtomicBool>,
     alters_schema: bool,
+    /// `total_changes()`, if it was read after the last statement.
+    total: Option<i64>,
 }
 
 impl Script {
@@ -88,6 +103,7 @@ impl Script {
             savepoints: Vec::new(),
             is_stopping,
             alters_schema: false,
+            total: None,
         }
     }
 
@@ -147,24 +163,47 @@ impl Script {
             self.run_one(sql, number, cells_max)
                 .map_err(|error| self.explain(sql, error))?;
         }
+        if all.last().is_some_and(|last| changes_setting(&last.sql)) {
+            self.send(&Event::UnusedSetting);
+        }
         Ok(())
     }
 
     fn run_one(&mut self, sql: &str, number: usize, cells_max: usize) -> Result<(), ShellError> {
-        let (began, mut table) = (Instant::now(), None);
         let is_query = StatementKind::of(sql) == StatementKind::Query;
         self.alters_schema |= begins_with(sql, &["ALTER", "CREATE", "DROP", "PRAGMA"]);
-        self.link.run_typed(sql, |rows, sends_null| {
+        // Any other statement leaves the count of an earlier one.
+        let counts =
+            !is_query && begins_with(sql, &["DELETE", "INSERT", "REPLACE", "UPDATE", "WITH"]);
+        let mut before = self.total.take();
+        if counts && before.is_none() {
+            self.link.session()?;
+            before = self.link.changes()[1];
+        }
+        let (began, mut table) = (Instant::now(), None);
+        let ran = self.link.run_typed(sql, |rows, sends_null| {
             table = Table::read(rows, sends_null, cells_max)?;
             // A write can still fail after its first rows.
             while !is_query && rows.next()?.is_some() {}
             Ok(())
-        })?;
+        });
         let ms = began.elapsed().as_secs_f64() * 1000.0;
-        // Any other statement leaves the count of an earlier one.
-        let counts =
-            !is_query && begins_with(sql, &["DELETE", "INSERT", "REPLACE", "UPDATE", "WITH"]);
-        let changes = counts.then(|| self.link.changes()[0]).flatten();
+        if ran.is_err() {
+            let is_constraint = self
+                .link
+                .error_code
+                .is_some_and(|code| code & 0xff == CONSTRAINT);
+            // An open transaction is about to be rolled back.
+            if counts
+                && is_constraint
+                && !self.link.is_in_transaction()
+                && let Some(changes) = self.changes_since(before).filter(|it| it.direct > 0)
+            {
+                self.send(&Event::Kept { changes });
+            }
+            return ran;
+        }
+        let changes = counts.then(|| self.changes_since(before)).flatten();
         let writes = may_write(sql);
         self.send(&Event::Done {
             table,
@@ -176,6 +215,17 @@ impl Script {
             self.send(&Event::RolledBack { from });
         }
         Ok(())
+    }
+
+    /// Returns the changes of the last statement, before which `total_changes()` had this value.
+    fn changes_since(&mut self, before: Option<i64>) -> Option<Changes> {
+        let [direct, total] = self.link.changes();
+        self.total = total;
+        let all = total.zip(before).map(|(total, before)| total - before);
+        direct.map(|direct| Changes {
+            direct,
+            indirect: all.map_or(0, |all| all - direct),
+        })
     }
 
     /// Takes note of a statement that has succeeded, and returns the number from which it has undone the earlier ones.
@@ -243,10 +293,6 @@ fn unless_lost(error: dq_client::Error) -> dq_client::Result<bool> {
         Some(code) if code & 0xff == CORRUPT => Ok(true),
         _ => Err(error),
     }
-}
-
-fn may_write(sql: &str) -> bool {
-    StatementKind::of(sql) != StatementKind::Query && !controls_transaction(sql) && !is_setting(sql)
 }
 
 fn heading(sql: &str) -> String {

@@ -3,7 +3,7 @@
 use dq_client::{Result, Rows, ValueRef};
 use serde::Serialize;
 
-use crate::sql::format::{plain, shown, stored, visible};
+use crate::sql::format::{plain, shown, stored};
 
 /// Limits on what is shown of a result.
 const ROWS_MAX: usize = 500;
@@ -19,9 +19,10 @@ pub(super) struct Table {
     has_more: bool,
 }
 
-/// A value's type as `typeof` names it, its text, and its size in bytes if the text is only the beginning.
+/// A value's type as `typeof` names it, its text, and its size in bytes if the text is only the beginning. The parts of the text
+/// alternate between stored characters and escapes.
 #[derive(Serialize)]
-struct Cell(&'static str, String, Option<usize>);
+struct Cell(&'static str, Vec<String>, Option<usize>);
 
 impl Table {
     /// Reads rows up to the limits. Returns `None` for a statement without columns.
@@ -45,7 +46,11 @@ impl Table {
             }
             let cells = (0..width).map(|at| Ok(Cell::of(stored(row.get_ref(at)?, sends_null))));
             let cells = cells.collect::<Result<Vec<Cell>>>()?;
-            bytes += cells.iter().map(|cell| cell.1.len()).sum::<usize>();
+            bytes += cells
+                .iter()
+                .flat_map(|cell| &cell.1)
+                .map(String::len)
+                .sum::<usize>();
             table.rows.push(cells);
         }
         Ok((width > 0).then_some(table))
@@ -54,25 +59,61 @@ impl Table {
 
 impl Cell {
     fn of(value: ValueRef<'_>) -> Cell {
-        let number = |name| Cell(name, String::from_utf8_lossy(&plain(&value)).into(), None);
+        let number = |name| {
+            Cell(
+                name,
+                vec![String::from_utf8_lossy(&plain(&value)).into()],
+                None,
+            )
+        };
         let size_if_cut = |bytes: &[u8]| Some(bytes.len()).filter(|size| *size > VALUE_MAX);
         match value {
-            ValueRef::Null => Cell("null", "NULL".to_owned(), None),
+            ValueRef::Null => Cell("null", vec!["NULL".to_owned()], None),
             ValueRef::Integer(_) | ValueRef::UnixTime(_) | ValueRef::Boolean(_) => {
                 number("integer")
             }
             ValueRef::Float(_) => number("real"),
             ValueRef::Blob(bytes) => {
+                // The protocol has no other way to carry a text with a NUL.
+                let may_be_text = bytes.contains(&0) && str::from_utf8(bytes).is_ok();
+                let name = if may_be_text { "blob or text" } else { "blob" };
                 let part = ValueRef::Blob(&bytes[..bytes.len().min(VALUE_MAX)]);
-                Cell("blob", shown(&part), size_if_cut(bytes))
+                Cell(name, vec![shown(&part)], size_if_cut(bytes))
             }
             ValueRef::Text(bytes) | ValueRef::Iso8601(bytes) => {
-                // Unlike a terminal's table, a page has room for line breaks and tabs.
-                let text = String::from_utf8_lossy(&bytes[..bytes.len().min(VALUE_MAX)]);
-                let line = |line: &str| Vec::from_iter(line.split('\t').map(visible)).join("\t");
-                let lines = Vec::from_iter(text.split('\n').map(line));
-                Cell("text", lines.join("\n"), size_if_cut(bytes))
+                Cell("text", parts(bytes), size_if_cut(bytes))
             }
         }
     }
+}
+
+/// Returns the beginning of a text, with escapes for control characters and for bytes that are not UTF-8.
+fn parts(text: &[u8]) -> Vec<String> {
+    let (mut parts, mut left) = (vec![String::new()], VALUE_MAX);
+    let mut push = |is_escape: bool, text: &str| match parts.len() % 2 == 0 {
+        is_in_escape if is_in_escape != is_escape => parts.push(text.to_owned()),
+        _ => parts
+            .last_mut()
+            .expect("there is a first part")
+            .push_str(text),
+    };
+    for chunk in text.utf8_chunks() {
+        let valid = &chunk.valid()[..chunk.valid().floor_char_boundary(left)];
+        for c in valid.chars() {
+            // Unlike a terminal's table, a page has room for line breaks and tabs.
+            if c.is_control() && !matches!(c, '\n' | '\t') {
+                push(true, &c.escape_default().to_string());
+            } else {
+                push(false, c.encode_utf8(&mut [0; 4]));
+            }
+        }
+        let Some(rest) = left.checked_sub(chunk.valid().len() + chunk.invalid().len()) else {
+            break;
+        };
+        left = rest;
+        if !chunk.invalid().is_empty() {
+            push(true, &chunk.invalid().escape_ascii().to_string());
+        }
+    }
+    parts
 }

@@ -25,6 +25,8 @@ export class Chart {
   #unit;
   /** @type {Sample[]} */
   #samples = [];
+  /** The value that also stands for any higher one. */
+  #ceiling = Infinity;
   /** When the samples arrived. */
   #now = 0;
   /** @type {number | undefined} The pointer's position in the drawing. */
@@ -49,8 +51,12 @@ export class Chart {
     };
   }
 
-  /** @param {Sample[]} samples The oldest first. */
-  show(samples) {
+  /**
+   * @param {Sample[]} samples The oldest first.
+   * @param {number} ceiling
+   */
+  show(samples, ceiling = Infinity) {
+    this.#ceiling = ceiling;
     this.#samples = samples;
     this.#now = Date.now();
     this.#render();
@@ -72,9 +78,12 @@ export class Chart {
       return draw("text", { x: x(age), y: HEIGHT - 3, "text-anchor": anchor }, text);
     };
 
+    /** @type {(value: number) => string} */
+    const over = (value) => (value >= this.#ceiling && highest >= this.#ceiling ? "≥" : "");
+
     const parts = [0, most / 2, most].flatMap((value) => [
       draw("line", { class: "grid", x1: LEFT, x2: RIGHT, y1: y(value), y2: y(value) }),
-      draw("text", { x: LEFT - 6, y: y(value) + 4, "text-anchor": "end" }, String(Number(value.toPrecision(3)))),
+      draw("text", { x: LEFT - 6, y: y(value) + 4, "text-anchor": "end" }, over(value) + String(Number(value.toPrecision(3)))),
     ]);
     parts.push(clock(span, "start"), clock(0, "end"));
     for (const [series, , style] of SERIES) {
@@ -90,7 +99,7 @@ export class Chart {
     const sample = samples[distances.lastIndexOf(Math.min(...distances))];
     const legend = SERIES.map(([series, name, style]) => {
       const value = sample?.[series] ?? null;
-      return make("span", { class: `key ${style}` }, `${name} `, make("b", {}, value === null ? "–" : rounded(value) + this.#unit));
+      return make("span", { class: `key ${style}` }, `${name} `, make("b", {}, value === null ? "–" : over(value) + rounded(value) + this.#unit));
     });
     if (sample && pointer !== undefined) {
       parts.push(draw("line", { class: "cursor", x1: x(sample[0]), x2: x(sample[0]), y1: TOP, y2: BOTTOM }));

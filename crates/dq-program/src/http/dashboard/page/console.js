@@ -103,7 +103,8 @@ async function run(sql, name, mayCreate) {
   try {
     const response = await send(`page/run?${query}`, { method: "POST", body: sql, signal: request.signal });
     await readLines(response, (lines) => {
-      for (const line of lines) if (line) results.add(JSON.parse(line));
+      for (const line of lines) if (line) results.add(JSON.parse(line), script.isCancelled);
+      results.showElapsed();
       clearTimeout(timer);
       timer = giveUpIn(SILENCE_MS);
     });

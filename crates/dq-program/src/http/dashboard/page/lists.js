@@ -53,9 +53,9 @@ export function showLists(facts) {
 
   updateTable(
     byId("slow"),
-    [["last"], ["on member"], ["times", "number"], ["max ms", "number"], ["database", "name"], ["SQL", "sql"]],
+    [["last"], ["on member"], ["times", "number"], ["max ms", "number"], ["database", "name"], ["slowest SQL", "sql"]],
     facts.slow.map(({ database, pattern, sql, count, ms, time_ms, member }) =>
-      [JSON.stringify([database, pattern]), time(time_ms), member, count, rounded(ms), databaseName(database), sql ?? pattern]),
+      [JSON.stringify([database, pattern]), time(time_ms), member, count, rounded(ms), databaseName(database), sql]),
     facts.visibility === "none" ? SQL_IS_OFF : `None is recorded${whose}.`,
   );
   showMissing("slow-missing", facts.slow_missing);

@@ -31,7 +31,7 @@ function render() {
     drawn = facts.value;
     update(byId("node"), [`node at ${drawn.address}, version ${drawn.version}`]);
     rates.show(drawn.history.map(([age, writes, reads]) => [age, writes, reads]));
-    durations.show(drawn.history.map(([age, , , writeMs, readMs]) => [age, writeMs, readMs]));
+    durations.show(drawn.history.map(([age, , , writeMs, readMs]) => [age, writeMs, readMs]), drawn.latency_max_ms);
     showLists(drawn);
     showConsole(drawn);
   }

@@ -34,7 +34,8 @@ export function showMembers({ cluster }, ownId, isOld) {
   if (cluster.last_backup) facts.push(`last backup ${duration(now - cluster.last_backup)} ago`);
   if (cluster.restorable_until) facts.push(`latest restore point: ${duration(now - cluster.restorable_until)} ago`);
   const expiry = Math.min(...members.map((member) => member.certificate_expires ?? Infinity));
-  if (expiry < Infinity) facts.push(`certificates valid until ${new Date(expiry * 1000).toLocaleDateString()}`);
+  // Those that come from a secret do not expire, which X.509 expresses as the year 9999.
+  if (expiry * 1000 < Date.UTC(9998, 0)) facts.push(`certificates valid until ${new Date(expiry * 1000).toLocaleDateString()}`);
   update(byId("backup"), facts.length > 0 ? [facts.join(", ")] : []);
 }
 

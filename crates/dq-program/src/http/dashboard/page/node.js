@@ -9,6 +9,7 @@
  * @property {[age: number, writes: number, reads: number, writeMs: number | null, readMs: number | null][]} history
  * @property {"all" | "permitted" | "none"} visibility
  * @property {[name: string, bytes: number][] | null} databases
+ * @property {number} latency_max_ms
  * @property {SlowPattern[]} slow
  * @property {string[]} slow_missing
  * @property {string | null} sql
@@ -16,7 +17,7 @@
  * @property {string[]} statements_missing
  */
 
-/** @typedef {{database: string, pattern: string, sql: string | null, count: number, ms: number, time_ms: number, member: string}} SlowPattern */
+/** @typedef {{database: string, pattern: string, sql: string, count: number, ms: number, time_ms: number, member: string}} SlowPattern */
 /** @typedef {{id: string, ms: number, client: string, database: string, state: string, sql: string | null}} Statement */
 
 /**

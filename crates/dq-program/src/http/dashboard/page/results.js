@@ -1,17 +1,20 @@
 // Shows what the node reports about a script, and says what is known if the reports end early.
 
 import { byId, fill, make } from "./dom.js";
-import { counted, rounded, size } from "./format.js";
+import { counted, duration, rounded, size } from "./format.js";
 
-/** @typedef {[type: string, text: string, fullSize: number | null]} Cell */
+/** @typedef {[type: string, parts: string[], fullSize: number | null]} Cell */
 /** @typedef {{columns: string[], rows: Cell[][], has_more: boolean}} Table */
+/** @typedef {{direct: number, indirect: number}} Changes */
 
 /**
  * A line of the node's response. `console/script.rs` explains each.
  * @typedef {{event: "plan", count: number, last_write: number}
  *   | {event: "empty", is_refused: boolean}
  *   | {event: "start", number: number, line: number, sql: string}
- *   | {event: "done", table: Table | null, changes: number | null, writes: boolean, ms: number}
+ *   | {event: "done", table: Table | null, changes: Changes | null, writes: boolean, ms: number}
+ *   | {event: "kept", changes: Changes}
+ *   | {event: "unused_setting"}
  *   | {event: "rolled_back", from: number}
  *   | {event: "end", error: string | null, alters_schema: boolean}} Report
  */
@@ -41,7 +44,7 @@ export class Results {
   #database;
   /** @type {{count: number, last_write: number} | undefined} */
   #plan;
-  /** @type {{number: number, line: number, summary: HTMLElement} | undefined} The statement that is running. */
+  /** @type {{number: number, line: number, summary: HTMLElement, began: number, kept?: Changes} | undefined} The statement that is running. */
   #current;
   #succeeded = 0;
   /** @type {Map<number, HTMLElement>} The summaries of the statements that have written, by their numbers. */
@@ -58,8 +61,11 @@ export class Results {
     byId("outcome").replaceChildren();
   }
 
-  /** @param {Report} report */
-  add(report) {
+  /**
+   * @param {Report} report
+   * @param {boolean} isCancelled Whether the user has cancelled the script.
+   */
+  add(report, isCancelled) {
     switch (report.event) {
       case "plan":
         this.#plan = report;
@@ -77,6 +83,12 @@ export class Results {
       case "done":
         this.#finish(report);
         break;
+      case "kept":
+        if (this.#current) this.#current.kept = report.changes;
+        break;
+      case "unused_setting":
+        conclude("Each run has a connection of its own, so this setting has ended. Put it before the statements that need it.", "soft");
+        break;
       case "rolled_back":
         for (const [number, summary] of this.#changes) {
           if (number < report.from) continue;
@@ -87,9 +99,15 @@ export class Results {
       case "end":
         this.hasEnded = true;
         this.altersSchema = report.alters_schema;
-        if (report.error !== null) this.#fail(report.error);
+        if (report.error !== null) this.#fail(report.error, isCancelled);
         else if (this.#plan?.count === 0) conclude("There is no statement to run.", "soft");
     }
+  }
+
+  /** Says how long the running statement has taken so far. */
+  showElapsed() {
+    const seconds = (performance.now() - (this.#current?.began ?? Infinity)) / 1000;
+    if (seconds >= 2) this.#current?.summary.replaceChildren(`Running… ${duration(seconds)}`);
   }
 
   /** Called last, however the script has ended. */
@@ -115,7 +133,7 @@ export class Results {
   #start({ number, line, sql }) {
     if (number === 1) this.#preface.hidden = true;
     const summary = make("p", {}, "Running…");
-    this.#current = { number, line, summary };
+    this.#current = { number, line, summary, began: performance.now() };
     const result = make("div", { class: "result" }, make("code", { title: sql }, sql), summary);
     byId("results").append(result);
     if (this.#shown.push(result) > RESULTS_MAX) {
@@ -127,12 +145,12 @@ export class Results {
     }
   }
 
-  /** @param {{table: Table | null, changes: number | null, writes: boolean, ms: number}} result */
+  /** @param {{table: Table | null, changes: Changes | null, writes: boolean, ms: number}} result */
   #finish({ table, changes, writes, ms }) {
     if (!this.#current) return;
     const { number, summary } = this.#current;
     let text = "Done";
-    if (changes !== null) text = `${counted(changes, "row")} changed`;
+    if (changes !== null) text = changed(changes);
     else if (table) text = counted(table.rows.length, "row");
     summary.textContent = `${text} in ${rounded(ms)} ms`;
     if (table?.has_more) {
@@ -146,15 +164,31 @@ export class Results {
     this.#current = undefined;
   }
 
-  /** @param {string} error */
-  #fail(error) {
+  /**
+   * @param {string} error
+   * @param {boolean} isCancelled
+   */
+  #fail(error, isCancelled) {
     const failed = this.#current;
     this.hasFailed = true;
-    failed?.summary.replaceChildren(make("span", { class: "error" }, "Failed"));
+    const verdict = isCancelled && error.startsWith("interrupted") ? "Cancelled" : "Failed";
+    failed?.summary.replaceChildren(make("span", { class: "error" }, verdict));
+    if (failed?.kept) failed.summary.append(`, but what it did before the error is stored: ${changed(failed.kept)}`);
     conclude(failed ? `Statement ${failed.number}, at line ${failed.line}: ${error}` : `The script has stopped: ${error}`, "error");
     const left = (this.#plan?.count ?? 0) - (failed?.number ?? this.#succeeded);
     if (left > 0) conclude(`Not run: the remaining ${counted(left, "statement")}.`, "soft");
   }
+}
+
+/**
+ * @param {Changes} changes
+ * @returns {string}
+ */
+function changed({ direct, indirect }) {
+  const through = "through triggers, foreign keys or virtual tables";
+  if (indirect <= 0) return `${counted(direct, "row")} changed`;
+  if (direct === 0) return `${counted(indirect, "row")} changed ${through}`;
+  return `${counted(direct, "row")} changed, and ${indirect.toLocaleString("en")} more ${through}`;
 }
 
 /**
@@ -165,8 +199,9 @@ export class Results {
 function render({ columns, rows }) {
   const types = columns.map((_, at) => [...new Set(rows.map((row) => row[at][0]))].filter((type) => type !== "null"));
   const head = columns.map((name, at) => make("th", {}, name, make("small", {}, types[at].join(", "))));
-  const body = rows.map((row) => fill(make("tr", {}), {}, row.map(([type, text, fullSize], at) => {
-    const cell = make("td", {}, make("span", { class: "value", "data-type": type, title: type }, text));
+  const body = rows.map((row) => fill(make("tr", {}), {}, row.map(([type, parts, fullSize], at) => {
+    const text = parts.map((part, at) => (at % 2 === 0 ? part : make("mark", { title: "a control character, or a byte that is not UTF-8" }, part)));
+    const cell = make("td", {}, make("span", { class: "value", "data-type": type, title: type }, ...text));
     if (types[at].length > 1 && type !== "null") cell.append(make("small", {}, type));
     if (fullSize !== null) cell.append(make("span", { class: "why" }, `the beginning of ${size(fullSize)}`));
     return cell;
