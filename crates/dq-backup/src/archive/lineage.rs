@@ -114,10 +114,13 @@ impl Lineage {
     pub(crate) fn pass_on(&self, store: &dyn Store, tenure: &str) -> Response<()> {
         let mut backups = origins(store, &store.backups()?)?;
         let foreign = self.foreign_among(store, &backups)?;
-        let runs = self.runs_given(store, Some(&backups))?;
+        let mut runs = self.runs_given(store, Some(&backups))?;
         backups.retain(|(entry, _)| !foreign.contains(entry));
         // Under the same tenure, its writer may still be running.
         let is_new = self.tenure.as_deref() != Some(tenure);
+        if is_new {
+            (runs.own).retain(|run| runs.tenures.get(run).is_none_or(|it| it != tenure));
+        }
         let end = End {
             backup: backups.last().map_or_default(|(entry, _)| entry.name()),
             tick: runs.end(store)?.map(|(tick, _)| tick).filter(|_| is_new),

@@ -308,11 +308,19 @@ fn gone_back() -> Result<()> {
 
 /// Makes a cluster with a new claim the owner, and the heir of the last one.
 pub(super) fn hand_over(store: &dyn Store, owner: &Owner) -> Response<()> {
-    // A locked bucket refuses to replace the record, and the order of the names then has to do.
-    if let Err(error) = Lineage::read(store)?.pass_on(store, &owner.claim.id) {
-        log::warn!("cannot record what the cluster inherits in {store}: {error}");
+    let last = Lineage::read(store)?;
+    let inherit = || {
+        // A locked bucket refuses to replace the record, and the order of the names then has to do.
+        if let Err(error) = last.pass_on(store, &owner.claim.id) {
+            log::warn!("cannot record what the cluster inherits in {store}: {error}");
+        }
+    };
+    if last.tenure.is_some() {
+        inherit();
+        return owner.write(store);
     }
-    owner.write(store)
+    // The next leader may have claimed a new store meanwhile. What it has stored before this claim replaces its own is inherited.
+    owner.write(store).inspect(|()| inherit())
 }
 
 /// Returns the latest state of the owner's lineage, if its log index is known.
