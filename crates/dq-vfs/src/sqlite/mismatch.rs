@@ -37,6 +37,7 @@ impl Entered<'_> {
             .split_once("RAISE(ABORT, '")
             .and_then(|(_, rest)| rest.split_once("') WHERE EXISTS ("));
         if let Some((advice, _)) = literal {
+            self.shared().has_met_duplicates_trigger.set(true);
             let first: &[u8] = b". To repair it, run PRAGMA foreign_keys = OFF before the DELETE. ";
             error
                 .message

@@ -1,7 +1,7 @@
 //! A unique index that cannot be rebuilt, because this SQLite finds duplicates.
 //!
 //! It becomes an ordinary index, so that queries and `DELETE` work. Meanwhile, triggers fail each insert and update after
-//! which the table has duplicates. A [constraint](super::constraints) first becomes an index. dq 0.11 has left it as it was.
+//! which the table has duplicates. A [constraint](super::constraints) first becomes an index. dq 0.11 has left it as it was, with wrong entries.
 //! The triggers use only SQL that old versions of SQLite can parse, since C dqlite may lead again.
 
 use dq_vfs::DUPLICATES_TRIGGER;
@@ -87,6 +87,12 @@ pub(super) fn restore_uniqueness(session: &mut Session, name: &str) -> Result<bo
             let query = format!("{} LIMIT 1", query_for_duplicates(&index));
             if !session.query::<1>(&query)?.is_empty() {
                 is_done = false;
+                if index.is_of_constraint() {
+                    session.transaction(|session| {
+                        session.execute(&script)?;
+                        super::rebuild_table(session, name, std::slice::from_ref(&index), false)
+                    })?;
+                }
                 continue;
             }
             script += &restoration;

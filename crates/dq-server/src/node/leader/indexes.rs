@@ -248,6 +248,12 @@ impl Replica {
         if is_due {
             let is_of_c = database.indexed_by() == IndexedBy::CDqlite;
             self.start_index_check(&opening.name, true, is_of_c);
+        } else if matches!(database.indexed_by(), IndexedBy::Unstated(_))
+            && !database.committed.holds_nothing()
+            && !leader.index_checks.contains_key(&opening.name)
+        {
+            // dq 0.11 may have found duplicates in a constraint, and left its index wrong.
+            self.start_index_check(&opening.name, false, false);
         }
         is_due
     }
