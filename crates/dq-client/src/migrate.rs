@@ -123,7 +123,14 @@ impl Migration {
         });
         [&self.checksum(), ANY_TEXT].contains(&applied)
             || rest.is_some_and(|(_, rest)| checksum(rest) == applied)
-            || checksum(&self.sql.replace("\r\n", "\n").replace('\n', "\r")) == applied
+            || self.had_carriage_returns(applied)
+    }
+
+    /// An editor may have ended the last line with a line feed even then.
+    fn had_carriage_returns(&self, applied: &str) -> bool {
+        let text = self.sql.replace("\r\n", "\n").replace('\n', "\r");
+        let with_line_feed = text.strip_suffix('\r').map(|rest| format!("{rest}\n"));
+        checksum(&text) == applied || with_line_feed.is_some_and(|it| checksum(&it) == applied)
     }
 }
 
@@ -573,6 +580,8 @@ mod tests {
                 []
             );
         }
+        let mixed = migration("a", "SELECT 1;\rSELECT 2;\n");
+        pending(&[migration("a", "SELECT 1;\nSELECT 2;\n")], &[row(&mixed)]).expect("the same");
         Plan::of("SELECT '--\r';\rSELECT 2; -- last\r").expect("nothing is hidden");
     }
 

@@ -55,7 +55,8 @@ impl Plan {
     pub(super) fn of(sql: &str) -> Result<Plan> {
         if hides_statements(sql) {
             let why = "a carriage return does not end a `--` comment, so the statements after it would not run: convert the \
-                       line endings to line feeds. Databases that have applied this file lack those statements, and need them in a new migration";
+                       line endings to line feeds. Databases that have applied this file lack those statements, and need them in a new migration. \
+                       If the file has mixed line endings, they also report it as changed, and say how to accept it";
             return Err(Error::new(ErrorKind::Sql, why));
         }
         let script = Script::new(sql);

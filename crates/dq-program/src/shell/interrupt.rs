@@ -14,6 +14,9 @@ pub(crate) const GRACE: Duration = Duration::from_secs(3);
 /// How long a script gets to report that its connection was closed.
 const REPORT: Duration = Duration::from_secs(1);
 
+/// How long a script that is between two statements gets to say where it has stopped. It may also be waiting for input.
+const BETWEEN: Duration = Duration::from_millis(200);
+
 /// The conventional exit status after SIGINT.
 const INTERRUPTED: i32 = 130;
 
@@ -69,9 +72,14 @@ pub(super) fn handle_at_prompt(interrupt: &SharedInterrupt) {
 
 /// Cancels a script's running statement, and gives the script time to report the outcome and end the process.
 pub(super) fn cancel_script(interrupt: &SharedInterrupt) {
-    if let (_, Some(running)) = begin(interrupt)
-        && running.cancel()
-    {
+    let (_, Some(running)) = begin(interrupt) else {
+        return;
+    };
+    let is_running = running.cancel() || {
+        thread::sleep(BETWEEN);
+        running.cancel()
+    };
+    if is_running {
         thread::sleep(GRACE);
         running.give_up();
         thread::sleep(REPORT);

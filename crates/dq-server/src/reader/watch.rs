@@ -187,7 +187,8 @@ impl Watch {
     /// Requires the `tokio` feature.
     ///
     /// As with [`AsyncReader`](crate::AsyncReader), a run that takes longer than 100 µs moves to another thread. If
-    /// the future is dropped, that run continues for the next call, and lacks any write in between. It is cancelled when the watch is dropped.
+    /// the future is dropped, that run continues for the next call. If this node has had writes in between, it begins again, but at
+    /// most three times in a row, so that a result arrives at all. It is cancelled when the watch is dropped.
     ///
     /// # Errors
     /// Those of [`Reader::query`]. After any error except `Closed`, the next call waits for the next result.
@@ -273,6 +274,7 @@ impl Watch {
         use dq_client::internals::local::clock;
 
         self.own_writes.begin();
+        (self.long_run).take_if(|_| self.own_writes.outdates_run(&self.reader.shared));
         let mut held = self.reader.shared.hold_paused_clock().await;
         let mut sleep = std::pin::pin!(tokio::time::sleep(Duration::ZERO));
         std::future::poll_fn(|context| {
@@ -303,6 +305,8 @@ impl Watch {
     /// The blocking version of [`Watch::due`]. Returns false on timeout.
     fn due_within(&mut self, began: Instant, timeout: Duration) -> Result<bool> {
         let waker = Waker::from(Arc::new(Unpark(thread::current())));
+        #[cfg(feature = "tokio")]
+        drop(self.long_run.take());
         self.own_writes.begin();
         loop {
             self.alarm.waker.register(&waker);
@@ -436,6 +440,7 @@ impl Watch {
         // Drop any run that a task abandoned, because its rows would be older than these.
         #[cfg(feature = "tokio")]
         drop(self.long_run.take());
+        self.own_writes.run_has_ended();
         let shared = &self.reader.shared;
         shared.watches.runs.fetch_add(1, Ordering::Relaxed);
         self.paid_off_at = self.paid_off_at.max(run.began) + SHARE * run.cpu_time;

@@ -357,3 +357,24 @@ fn reader_refers_to_watches_instead_of_data_version() {
         assert!(error.message().contains("Reader::watch"), "{error}");
     }
 }
+
+#[tokio::test]
+async fn run_of_a_dropped_call_is_not_returned_after_a_write() {
+    let node = Node::temporary().expect("it starts");
+    let db = node.database("d").expect("it runs");
+    db.execute("CREATE TABLE counter AS SELECT 0 AS n", ())
+        .await
+        .expect("stored");
+    let sql = "WITH RECURSIVE c(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM c LIMIT 100000) SELECT max(n) FROM counter, c";
+    let mut watch = db.watch(sql, ()).expect("it runs");
+    for n in 1..4 {
+        let _ = tokio::time::timeout(Duration::from_millis(5), watch.next::<i64>()).await;
+        db.execute("UPDATE counter SET n = ?", (2 * n,))
+            .await
+            .expect("stored");
+        assert_eq!(watch.next::<i64>().await.expect("rows"), [2 * n]);
+        db.execute("UPDATE counter SET n = n + 1", ())
+            .await
+            .expect("stored");
+    }
+}

@@ -46,6 +46,8 @@ pub(crate) struct Shared {
     pub(crate) has_met_duplicates_trigger: Cell<bool>,
     /// Whether a [`last_insert_rowid()`](crate::functions::row_id) of 0 stands for an unknown value.
     pub(crate) has_lost_row_id: Cell<bool>,
+    /// Whether that function has been replaced by one that fails then.
+    pub(crate) guards_row_id: Cell<bool>,
     /// Whether an extension may have added functions.
     pub(crate) is_extended: bool,
     pub(crate) temp: Arc<TempStore>,
@@ -72,6 +74,7 @@ impl Shared {
             wanted_replacement: Cell::new(false),
             has_met_duplicates_trigger: Cell::new(false),
             has_lost_row_id: Cell::new(false),
+            guards_row_id: Cell::new(false),
             is_extended: false,
             temp,
             reads: ReadSet::default(),

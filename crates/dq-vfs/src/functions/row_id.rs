@@ -7,29 +7,30 @@ use std::ffi::{c_int, c_void};
 
 use libsqlite3_sys as sqlite;
 
-use super::Registered;
 use crate::connection::shared::Shared;
 
-/// Registers both functions on a connection. Returns SQLite's result code.
+/// Registers `dq_set_last_insert_rowid` on a connection. Returns SQLite's result code.
 ///
 /// # Safety
 /// The connection is open, and used by this thread only; `shared` is the connection's state and outlives it.
-pub(crate) unsafe fn register(
-    db: *mut sqlite::sqlite3,
-    registered: &Registered,
-    shared: *mut c_void,
-) -> c_int {
-    let setter = (c"dq_set_last_insert_rowid", 1, sqlite::SQLITE_DIRECTONLY);
-    let getter = (c"last_insert_rowid", 0, sqlite::SQLITE_INNOCUOUS);
+pub(crate) unsafe fn register(db: *mut sqlite::sqlite3, shared: *mut c_void) -> c_int {
+    let function = (c"dq_set_last_insert_rowid", 1, sqlite::SQLITE_DIRECTONLY);
     // SAFETY: guaranteed by the caller.
-    unsafe {
-        match super::add(db, setter, set, shared) {
-            // The application's own function stays.
-            sqlite::SQLITE_OK if !registered.has(getter.0, 0) => {
-                super::add(db, getter, get, shared)
-            }
-            rc => rc,
-        }
+    unsafe { super::add(db, function, set, shared) }
+}
+
+/// Replaces SQLite's function once the value is lost. That has to wait until no statement is running. Other connections keep the
+/// built-in one, since a load takes a replaced function for a sign of an extension.
+///
+/// # Safety
+/// As for [`register`].
+pub(crate) unsafe fn guard(db: *mut sqlite::sqlite3, shared: &Shared) {
+    if shared.has_lost_row_id.get() && !shared.guards_row_id.get() {
+        let function = (c"last_insert_rowid", 0, sqlite::SQLITE_INNOCUOUS);
+        let data = std::ptr::from_ref(shared).cast_mut().cast();
+        // SAFETY: guaranteed by the caller.
+        let rc = unsafe { super::add(db, function, get, data) };
+        shared.guards_row_id.set(rc == sqlite::SQLITE_OK);
     }
 }
 
@@ -50,13 +51,13 @@ unsafe extern "C" fn set(
 }
 
 /// # Safety
-/// SQLite calls this on a connection that [`register`] was called for.
+/// SQLite calls this on a connection that [`guard`] was called for.
 unsafe extern "C" fn get(
     context: *mut sqlite::sqlite3_context,
     _count: c_int,
     _values: *mut *mut sqlite::sqlite3_value,
 ) {
-    // SAFETY: `register` has passed this pointer, the context is valid during this call, and SQLite copies the text.
+    // SAFETY: `guard` has passed this pointer, the context is valid during this call, and SQLite copies the text.
     unsafe {
         let shared = &*sqlite::sqlite3_user_data(context).cast::<Shared>();
         match sqlite::sqlite3_last_insert_rowid(sqlite::sqlite3_context_db_handle(context)) {

@@ -163,7 +163,7 @@ impl Db {
             let mut registered = Registered::on(db).map_err(Error::from_code)?;
             check(math::complete(db, &registered))?;
             check(random::add(db, &registered))?;
-            check(crate::functions::row_id::register(db, &registered, shared))?;
+            check(crate::functions::row_id::register(db, shared))?;
             check(admin::register_put_pages(db, shared))?;
             check(admin::register_declared_types(db))?;
             if entered.shared().is_extended {

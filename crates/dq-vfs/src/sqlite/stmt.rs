@@ -347,7 +347,11 @@ impl Stmt {
                 (entered.request_delete(self.shape.columns)).map(|()| Step::Done)
             }
             sqlite::SQLITE_ROW => Ok(Step::Row),
-            sqlite::SQLITE_DONE => Ok(Step::Done),
+            sqlite::SQLITE_DONE => {
+                // SAFETY: as above; `Shared` outlives the connection.
+                unsafe { crate::functions::row_id::guard(entered.db(), entered.shared()) };
+                Ok(Step::Done)
+            }
             rc => Err(entered.error(rc)),
         }
     }

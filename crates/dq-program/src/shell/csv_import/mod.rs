@@ -18,6 +18,7 @@ use dq_vfs::ColumnRef;
 use encoding_rs::Encoding;
 
 use self::reader::{Failure, Format, OTHER_SEPARATORS, Reader, Row};
+use self::title::Start;
 use super::commands::wrong;
 use super::{Activity, Shell, ShellError, complain};
 use crate::sql::insert_batch::Batch;
@@ -134,13 +135,14 @@ impl<W: Write> Shell<'_, W> {
                 let again = file.is_file().then(|| File::open(file).ok()).flatten();
                 let again = again.map(|it| decode::text(it, import.encoding.or(self.encoding)));
                 let advice = match again.and_then(|text| title::find_start(text, import)) {
-                    Some(start) if start.line > names && start.has_names => {
-                        format!(
-                            "--skip {} takes the columns from line {}",
-                            start.skip, start.line
-                        )
-                    }
-                    _ => advice,
+                    // Only the user can tell names from values.
+                    Some(Start { skip, line, text }) if line > names => format!(
+                        "if line {line} ({text}) has the names of the columns, add --skip {skip}. Otherwise: {advice}"
+                    ),
+                    Some(_) => advice,
+                    None => format!(
+                        "if line {names} is a title, add --skip {names}. Otherwise: {advice}"
+                    ),
                 };
                 format!("{problem}; nothing was imported: {advice}")
             }
@@ -181,10 +183,7 @@ impl<W: Write> Shell<'_, W> {
             columns.names = self.create((table, &full_name), &row, import)?;
             columns.line = Some(row.line);
             separator_check.add(&row, import);
-            let is_split = row.len() > 1;
-            more = rows
-                .read(&mut row)
-                .map_err(|failure| refusal(failure, is_split))?;
+            more = next(rows, &mut row)?;
         } else if more && has_names(&row, &columns.names) {
             let text = "the first row has the names of the columns, and is imported too: add --skip 1 to leave it out";
             complain(table, &text);
@@ -215,11 +214,7 @@ impl<W: Write> Shell<'_, W> {
             if lock(&interrupt).state == Activity::Interrupted {
                 return Err(wrong("interrupted".to_owned()).into());
             }
-            let is_split = row.len() > 1;
-            let read = rows
-                .read(&mut row)
-                .map_err(|failure| refusal(failure, is_split));
-            more = read.map_err(|refusal| sender.earliest(refusal))?;
+            more = next(rows, &mut row).map_err(|refusal| sender.earliest(refusal))?;
         }
         if empty > 0 {
             let text =
@@ -347,7 +342,7 @@ fn begin(rows: &mut Rows, row: &mut Row, import: Import) -> Result<bool, ImportE
     let mut left = import.skip;
     let read = |rows: &mut Rows, row: &mut Row, left| match left {
         0 => next(rows, row),
-        _ => rows.skip(row).map_err(|failure| refusal(failure, false)),
+        _ => rows.skip(row).map_err(refusal),
     };
     let mut more = read(rows, row, left)?;
     // Excel may declare the separator on a line of its own.
@@ -375,11 +370,10 @@ fn stated_separator(row: &Row) -> Option<u8> {
 }
 
 fn next(rows: &mut Rows, row: &mut Row) -> Result<bool, ImportError> {
-    rows.read(row).map_err(|failure| refusal(failure, false))
+    rows.read(row).map_err(refusal)
 }
 
-/// `is_split` says whether the separator has split the row before, and so is the right one.
-fn refusal(failure: Failure, is_split: bool) -> ImportError {
+fn refusal(failure: Failure) -> ImportError {
     match failure {
         Failure::Input(line, column, error) => {
             let column = column + 1;
@@ -399,7 +393,7 @@ fn refusal(failure: Failure, is_split: bool) -> ImportError {
             if opened < line {
                 problem += &format!(", or a quote in line {opened} is not closed");
             }
-            if SEPARATORS.contains(&byte) && !(is_split && byte == b'\t') {
+            if SEPARATORS.contains(&byte) {
                 let advice = format!("add --separator '{}'", byte.escape_ascii());
                 ImportError::WithAdvice(problem, advice)
             } else {
@@ -434,7 +428,7 @@ fn doubtful_header(row: &Row, import: Import) -> Option<ImportError> {
         let count = row.len();
         return Some(ImportError::MaybeTitle(
             format!("line {line} has names for fewer than two of {count} columns"),
-            format!("--skip {line} starts after it; if it is right, create the table first"),
+            "create the table first".to_owned(),
             line,
         ));
     }
@@ -476,16 +470,13 @@ impl Columns {
             format!("line {line} has {fields} fields, but table {table} has {count} columns");
         let advice = match (other_separator(row, import), self.line) {
             (Some((other, _)), _) => format!("--separator '{}' may be right", other.escape_ascii()),
-            (None, Some(names)) if fields > count && count == 1 => {
-                format!("the column is that of line {names}; --skip {names} starts after it")
-            }
             (None, Some(names)) if fields > count => format!(
                 "the columns are those of line {names}; quote any value that contains the separator, or create the table first"
             ),
             (None, _) if fields < count => "--fill uses NULL for missing values".to_owned(),
             _ => return ImportError::ShellError(wrong(text)),
         };
-        match self.line {
+        match self.line.filter(|_| other_separator(row, import).is_none()) {
             Some(names) => ImportError::MaybeTitle(text, advice, names),
             None => ImportError::WithAdvice(text, advice),
         }

@@ -204,7 +204,8 @@ impl<R: BufRead> Reader<R> {
                     continue;
                 }
                 begun = true;
-                if scanner.take(byte, row)? {
+                let (rest, separator) = (&chunk[used..], scanner.format.separator);
+                if (scanner.take(byte, row)).map_err(|failure| failure.before(rest, separator))? {
                     ended = true;
                     break;
                 }
@@ -221,6 +222,21 @@ impl<R: BufRead> Reader<R> {
                 });
             }
         }
+    }
+}
+
+impl Failure {
+    /// Reports a tab as a space if the value ends after it, so that it is not taken for the separator.
+    fn before(mut self, rest: &[u8], separator: u8) -> Failure {
+        let next = rest.iter().find(|byte| !b" \t".contains(byte));
+        if let Failure::TextOutsideQuotes {
+            byte: byte @ b'\t', ..
+        } = &mut self
+            && next.is_some_and(|next| [separator, b'\r', b'\n'].contains(next))
+        {
+            *byte = b' ';
+        }
+        self
     }
 }
 

@@ -6,17 +6,21 @@ use std::io::BufRead;
 use super::reader::{Reader, Row};
 use super::{Import, stated_separator};
 use crate::sql::STATEMENT_BYTES_MAX;
+use crate::sql::format::visible;
 
 /// How many rows are looked at.
 const SAMPLE: usize = 1000;
+
+/// How many characters of a row are shown.
+const SHOWN: usize = 40;
 
 /// The first row that is as wide as the table.
 pub(super) struct Start {
     /// The number of rows before it.
     pub(super) skip: usize,
     pub(super) line: usize,
-    /// It looks like names, and not like data or a row with another separator.
-    pub(super) has_names: bool,
+    /// Its first characters.
+    pub(super) text: String,
 }
 
 /// Reads the beginning of a file. The table's width is the one that accounts for the most values.
@@ -45,31 +49,25 @@ pub(super) fn find_start(text: impl BufRead, import: Import) -> Option<Start> {
             .iter()
             .rposition(|it| !it.is_empty())
             .map_or(0, |at| at + 1);
-        if values.iter().filter(|it| !it.is_empty()).count() > 1 {
-            let (line, has_names) = (whole.line, values.iter().all(|it| is_name(it)));
-            rows.push((
-                width,
-                Start {
-                    skip,
-                    line,
-                    has_names,
-                },
+        let has_other_separator = values
+            .iter()
+            .any(|it| it.iter().any(|byte| b";\t".contains(byte)));
+        if values.iter().filter(|it| !it.is_empty()).count() > 1 && !has_other_separator {
+            let text = visible(&String::from_iter(
+                String::from_utf8_lossy(text).chars().take(SHOWN),
             ));
+            let line = whole.line;
+            rows.push((width, values.len(), Start { skip, line, text }));
         }
     }
     let mut values = HashMap::new();
-    for (width, _) in &rows {
+    for (width, ..) in &rows {
         *values.entry(*width).or_insert(0) += width;
     }
     let (usual, _) = values
         .into_iter()
         .max_by_key(|(width, count)| (*count, *width))?;
-    rows.into_iter()
-        .find_map(|(width, start)| (width >= usual).then_some(start))
-}
-
-fn is_name(value: &[u8]) -> bool {
-    let is_number = |byte: &u8| byte.is_ascii_digit() || b"+-./:".contains(byte);
-    (value.is_empty() || !value.iter().all(is_number))
-        && !value.iter().any(|byte| b";\t".contains(byte))
+    // The last columns may have no names.
+    let is_as_wide = |width, fields| fields >= usual && 2 * width > usual;
+    (rows.into_iter()).find_map(|(width, fields, start)| is_as_wide(width, fields).then_some(start))
 }

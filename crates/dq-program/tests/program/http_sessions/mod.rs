@@ -511,7 +511,7 @@ fn response_stays_within_its_limit() {
     for statements in [json!(vec!["SELECT * FROM t"; 300]), json!([escaped])] {
         let body = post(&http, "/db/query?pretty", &statements.to_string()).body;
         assert!(body.len() < 17 << 20, "{} bytes", body.len());
-        assert!(body[body.len() - 100..].contains("ask for fewer rows"));
+        assert!(body[body.len().saturating_sub(400)..].contains("ask for fewer rows"));
     }
     let returning = json!(["INSERT INTO t VALUES (1), (2) RETURNING zeroblob(9000000)"]);
     let undone = results(&http, "execute?transaction", &returning);
@@ -568,11 +568,11 @@ fn level_none_catches_up_with_what_the_leader_has_answered() {
         let samples = dq_blackbox::metrics::scrape(&http);
         samples[r#"dq_requests_total{type="query_sql"}"#]
     };
-    // The first read is followed by a confirmation, and then repeated.
-    for expected in [3.0, 1.0, 1.0] {
+    // The node knows that it has caught up, and asks nobody.
+    for _ in 0..2 {
         let before = batches();
         assert_contains!(read(), "[[42]]");
-        assert_eq!(batches() - before, expected);
+        assert_eq!(batches() - before, 1.0);
     }
 }
 

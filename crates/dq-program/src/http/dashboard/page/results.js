@@ -107,7 +107,7 @@ export class Results {
   /** Says how long the running statement has taken so far. */
   showElapsed() {
     const seconds = (performance.now() - (this.#current?.began ?? Infinity)) / 1000;
-    if (seconds >= 2) this.#current?.summary.replaceChildren(`Running… ${duration(seconds)}`);
+    if (seconds >= 2 && !this.hasEnded) this.#current?.summary.replaceChildren(`Running… ${duration(seconds)}`);
   }
 
   /** Called last, however the script has ended. */
