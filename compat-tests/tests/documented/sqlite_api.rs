@@ -33,13 +33,13 @@ fn the_shell_runs_on_the_mount_and_on_the_extension() {
             .succeeds()
     };
 
-    let [mount, import, backup, preload, load] =
-        in_order(SQLITE_API).try_into().expect("five commands");
+    let [mount, import, backup, preload, load, migrate, migrate_mount] =
+        in_order(SQLITE_API).try_into().expect("seven commands");
     run("mkdir shop; sqlite3 shop/shop.db 'CREATE TABLE imported (a)'");
-    for command in [import, mount, backup, preload, load] {
+    for command in [import, mount, migrate_mount, backup, preload, load, migrate] {
         run(&command);
     }
-    assert_contains!(run("sqlite3 shop.db .tables"), "imported", "item");
+    assert_contains!(run("sqlite3 shop.db .tables"), "imported", "item", "tag");
     pool([&server], "blog-db.sqlite3").run("DELETE FROM post");
-    pool([&server], "notes").run("DELETE FROM note");
+    pool([&server], "notes").run("DELETE FROM note; DELETE FROM tag");
 }

@@ -1,4 +1,4 @@
-//! How the extension tells `dq-server exec --preload` that the program has opened a database.
+//! How the extension tells `dq-server exec` that the program has opened a database.
 //!
 //! It sends a datagram to an abstract socket, which needs no file, no permission and no inherited descriptor.
 

@@ -14,6 +14,7 @@ pub(super) use dq_wire::lease::DATABASE;
 use nix::sys::signal::Signal;
 
 use super::guard::Control;
+use super::signals::Signals;
 use super::{Exec, TICK};
 use crate::Result;
 use crate::cmd::volume::instances;
@@ -39,6 +40,20 @@ pub(super) fn candidate(exec: &Exec, name: &str) -> Result<Candidate> {
 pub(super) fn try_acquire(candidate: &mut Candidate, control: &Control) -> bool {
     let deadline = candidate.try_acquire();
     deadline.inspect(|it| control.set_deadline(*it)).is_some()
+}
+
+/// Waits for the lease. Returns the exit status if a signal ends the wait.
+pub(super) fn acquire(
+    candidate: &mut Candidate,
+    control: &Control,
+    signals: &Signals,
+) -> Option<u8> {
+    while !try_acquire(candidate, control) {
+        if let Some(status) = signals.wait_for_stop(POLL) {
+            return Some(status);
+        }
+    }
+    None
 }
 
 /// A lease that is being renewed. Dropping it lets a standby start at once.

@@ -7,6 +7,7 @@ mod access;
 mod bypass;
 mod descendants;
 mod directory;
+mod extension;
 pub(crate) mod guard;
 mod import;
 mod lease;
@@ -49,7 +50,8 @@ const FAILED: u8 = 125;
 const TICK: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Args)]
-#[command(group = ArgGroup::new("directory").required(true), group = ArgGroup::new("leased"))]
+#[command(group = ArgGroup::new("directory"), group = ArgGroup::new("leased"))]
+#[command(group = ArgGroup::new("mode").args(["volume", "mount", "preload", "single"]).required(true).multiple(true))]
 pub(crate) struct Exec {
     #[command(flatten)]
     target: Target,
@@ -67,7 +69,8 @@ pub(crate) struct Exec {
         long,
         value_name = "TEXT",
         default_value = "",
-        hide_default_value = true
+        hide_default_value = true,
+        requires = "directory"
     )]
     prefix: String,
     /// With `local`, reads use the data of the first node in --server, without asking the leader. They are faster and
@@ -77,9 +80,10 @@ pub(crate) struct Exec {
     /// Load the directory's SQLite files into the cluster, or all of its files into a new volume. Nothing in the cluster is
     /// replaced. The originals move to the subdirectory dq-imported. It is an error if there are none, and the cluster has no
     /// data either.
-    #[arg(long)]
+    #[arg(long, requires = "directory")]
     import: bool,
-    /// Run the program only while no other instance with this name and prefix does, and wait until then.
+    /// Run the program only while no other instance with this name and prefix does, and wait until then. Without a directory,
+    /// this is for a program that loads the extension.
     #[arg(long, value_name = "NAME", group = "leased", value_parser = NonEmptyStringValueParser::new())]
     single: Option<String>,
     /// How long the other instances wait after this one goes silent. The program is paused if the cluster is
@@ -107,6 +111,9 @@ impl Exec {
 
     fn serve(&self) -> Result<u8> {
         let signals = Signals::handle()?;
+        if let (Some(name), None, None) = (&self.single, &self.mount, &self.preload) {
+            return extension::run_single(self, name, Guard::new(self.target.store())?, &signals);
+        }
         // It may be in a dead mount, and has no path once that is detached.
         let current = std::env::current_dir().ok();
         let directory = directory::prepare(self, current.as_deref())?;
@@ -157,18 +164,15 @@ impl Exec {
         let mount = self.mount(&directory, &control, fence.clone())?;
         let mut lease = None;
         if let Some(mut candidate) = candidate {
-            while !lease::try_acquire(&mut candidate, &control) {
-                if let Some(status) = signals.wait_for_stop(lease::POLL) {
-                    return Ok(status);
-                }
+            if let Some(status) = lease::acquire(&mut candidate, &control, &signals) {
+                return Ok(status);
             }
             // The previous instance may have written through another node.
             mount.iter().for_each(Mount::require_latest);
             lease = Some(Lease::keep(candidate, control.clone())?);
         }
         if let Some(preload) = &preload {
-            preload.start(self, fence, &mut guard.command)?;
-            guard.passes_secret = true;
+            preload.start(self, fence, &mut guard)?;
         }
         if let Some(mount) = mount.as_ref().filter(|_| lease.is_some()) {
             // The previous instance may have created a database in its last second.
@@ -202,7 +206,7 @@ impl Exec {
             Some(bypasses) => bypasses.check(is_used, has_ended),
             None => Ok(()),
         };
-        let warning = (unused::DATABASES, directory.as_path());
+        let warning = (unused::DATABASES, Some(directory.as_path()));
         let status = unused::watch(warning, &control, is_used, check, || {
             let status = guard.run(&self.program, &signals)?;
             (lease.as_mut()).map_or(Ok(status), |lease| lease.explain(status))
@@ -216,7 +220,11 @@ impl Exec {
 
     /// Returns the exit status if the program cannot run.
     fn check_program(&self, guard: &Guard, directory: &Path) -> Option<u8> {
-        program::check(&self.program[0], guard.command.get_current_dir(), directory)
+        program::check(
+            &self.program[0],
+            guard.command.get_current_dir(),
+            Some(directory),
+        )
     }
 
     fn reads(&self) -> Result<Reads> {

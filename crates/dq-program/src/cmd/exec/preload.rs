@@ -1,18 +1,16 @@
 //! `--preload`: the program's environment, and the stubs in its directory.
 
-use std::ffi::OsString;
-use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::Duration;
 use std::{env, thread};
 
 use dq_sqlite_vfs::stubs;
-use dq_wire::lease::{self, Fence};
+use dq_wire::lease::Fence;
 use nix::unistd::{AccessFlags, access};
 
-use super::Exec;
 use super::access::{lister, wait_for_cluster};
+use super::guard::Guard;
+use super::{Exec, extension};
 use crate::Result;
 
 const LIBRARY: &str = "libdq_sqlite.so";
@@ -43,12 +41,7 @@ impl Preload {
     }
 
     /// Creates the stubs, keeps them current from now on, and sets the program's environment.
-    pub(super) fn start(
-        &self,
-        exec: &Exec,
-        fence: Option<Fence>,
-        command: &mut Command,
-    ) -> Result<()> {
+    pub(super) fn start(&self, exec: &Exec, fence: Option<Fence>, guard: &mut Guard) -> Result<()> {
         let mut known = wait_for_cluster(exec)?;
         known.iter().try_for_each(|name| self.create_stub(name))?;
         let (this, list) = (self.clone(), lister(exec)?);
@@ -70,21 +63,12 @@ impl Preload {
         if let Some(others) = env::var_os("LD_PRELOAD") {
             libraries.extend([":".into(), others]);
         }
-        let roster = exec.target.store();
-        command
+        (guard.command)
             .env("LD_PRELOAD", libraries)
-            .env("DQ_SERVER", roster.addresses()?.join(","))
-            .env(lease::CLUSTER_VARIABLE, roster.identity_text())
             .env("DQ_SQLITE_DIR", &self.directory)
-            .env("DQ_SQLITE_READS", exec.reads()?.name())
             .env("DQ_EXEC_DIR", &self.directory)
             .env("DQ_SQLITE_PREFIX", &self.prefix);
-        if let Some(Fence { lease, holder }) = fence {
-            let values = [lease, holder].map(OsString::from_vec);
-            command.envs(lease::VARIABLES.into_iter().zip(values));
-        }
-        command.envs(exec.target.tls.variables()?);
-        Ok(())
+        extension::configure(exec, fence, guard)
     }
 
     fn create_stub(&self, name: &str) -> Result<()> {

@@ -10,7 +10,11 @@ use nix::unistd::{AccessFlags, access};
 
 /// Searches as `execvp` will from `current`. If that is bound to fail, reports it and returns the exit status. What
 /// `directory` will hold is not known yet.
-pub(super) fn check(program: &OsStr, current: Option<&Path>, directory: &Path) -> Option<u8> {
+pub(super) fn check(
+    program: &OsStr,
+    current: Option<&Path>,
+    directory: Option<&Path>,
+) -> Option<u8> {
     let parents = if program.as_bytes().contains(&b'/') {
         vec![PathBuf::new()]
     } else {
@@ -21,7 +25,7 @@ pub(super) fn check(program: &OsStr, current: Option<&Path>, directory: &Path) -
         .or_else(|| env::current_dir().ok())?;
     let mut error = Errno::ENOENT;
     for path in parents.iter().map(|it| current.join(it).join(program)) {
-        if path.starts_with(directory) {
+        if directory.is_some_and(|it| path.starts_with(it)) {
             return None;
         }
         match access(&path, AccessFlags::X_OK) {

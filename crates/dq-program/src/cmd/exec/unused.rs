@@ -23,6 +23,8 @@ const RELEASE_DELAY: Duration = Duration::from_secs(1);
 
 /// The warning for `--mount` and `--preload`.
 pub(super) const DATABASES: &str = "the program has not opened a replicated database so far: check that it keeps its databases directly in";
+/// The warning for `--single` without a directory.
+pub(super) const EXTENSION: &str = "the program has not opened a database through dq's extension so far: if it uses files, pass --mount";
 /// The warning for `--volume`.
 pub(super) const FILES: &str =
     "the program has not opened a file in the volume so far: check that it keeps its data in";
@@ -76,7 +78,7 @@ pub(super) fn daemon_check(
 /// `check` is told every few seconds, and at the end, whether dq is used and whether the program has ended. Its error
 /// is logged, ends the program, and makes `exec` fail.
 pub(super) fn watch(
-    (warning, directory): (&str, &Path),
+    (warning, directory): (&str, Option<&Path>),
     control: &Control,
     is_used: impl Fn() -> bool + Send,
     mut check: impl FnMut(bool, bool) -> Result<()> + Send,
@@ -94,7 +96,8 @@ pub(super) fn watch(
         }
         let is_due = warn_at.take_if(|time| has_ended || Instant::now() >= *time);
         if is_due.is_some() && !is_used {
-            log::warn!("{warning} {}", directory.display());
+            let directory = directory.map_or_default(|it| format!(" {}", it.display()));
+            log::warn!("{warning}{directory}");
         }
         if has_ended {
             return true;

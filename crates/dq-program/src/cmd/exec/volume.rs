@@ -37,13 +37,13 @@ pub(super) struct Options {
     )]
     volume: Option<(String, PathBuf)>,
     /// Keep this subdirectory of the volume on each machine, for caches or logs; can be repeated.
-    #[arg(long, value_name = "PATH", conflicts_with_all = ["mount", "preload"])]
+    #[arg(long, value_name = "PATH", conflicts_with_all = ["mount", "preload", "single"])]
     local: Vec<PathBuf>,
     /// How much the volume may hold. Every node but a spare stores all of it.
-    #[arg(long, value_name = "SIZE", default_value = "2G", conflicts_with_all = ["mount", "preload"], value_parser = page_memory::parse)]
+    #[arg(long, value_name = "SIZE", default_value = "2G", conflicts_with_all = ["mount", "preload", "single"], value_parser = page_memory::parse)]
     quota: u64,
     /// Serve the volume's Prometheus metrics at /metrics on this address.
-    #[arg(long, value_name = "IP:PORT", conflicts_with_all = ["mount", "preload"])]
+    #[arg(long, value_name = "IP:PORT", conflicts_with_all = ["mount", "preload", "single"])]
     metrics: Option<SocketAddr>,
 }
 
@@ -152,7 +152,7 @@ fn run(
     stop.check(Duration::ZERO)?;
     let run = || guard.run(&exec.program, stop.signals);
     let check = unused::daemon_check(|| holder.has_writer());
-    let warning = (unused::FILES, directory);
+    let warning = (unused::FILES, Some(directory));
     let status = unused::watch(warning, &control, || openers.is_used(), check, run)?;
 
     let exited = Instant::now();

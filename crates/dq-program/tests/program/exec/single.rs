@@ -324,3 +324,49 @@ fn process_1_reaps_orphans_as_holder_and_as_standby() {
         }
     });
 }
+
+/// Runs `exec --single` without a directory. The program is a `sqlite3` shell that has opened the database `a`.
+fn migrator(server: &Server, lease: &str) -> Running {
+    let (extension, script) = (
+        sqlite_extension(),
+        "echo guard $PPID; echo program $$; exec sqlite3 -cmd \".load $0\" -cmd '.open file:a?vfs=dq'",
+    );
+    let mut command = dq_exec([
+        "--server",
+        server.address(),
+        "--single=migrate",
+        "--lease",
+        lease,
+        "--",
+    ]);
+    command.args(["sh", "-ec", script]).arg(extension);
+    Running::start(command)
+}
+
+#[test]
+#[ignore = "needs sqlite3 and FUSE"]
+fn migrators_with_the_extension_take_turns_and_a_former_one_cannot_commit() {
+    needs!("sqlite3");
+    let server = testutil::single(&[]);
+    let mut first = migrator(&server, "3s");
+    let [guard, program] = ["guard ", "program "].map(|text| first.expect_pid(text));
+    let mut second = migrator(&server, "1h");
+    second.expect("standing by");
+    first.signal(Signal::SIGSTOP);
+    kill(guard, Signal::SIGSTOP).expect("stopped");
+    second.expect("program ");
+    let mut third = migrator(&server, "1h");
+    third.expect("standing by");
+
+    kill(program, Signal::SIGCONT).expect("it is alive");
+    first.send("CREATE TABLE first (n);");
+    first.expect("another instance has the lease");
+    first.signal(Signal::SIGCONT);
+    assert_eq!(first.status(), Some(125));
+    for (migrator, table) in [(&mut second, "second"), (&mut third, "third")] {
+        migrator.send(&format!("CREATE TABLE {table} (n);\n.exit"));
+        assert_eq!(migrator.status(), Some(0));
+    }
+    let tables = testutil::pool([&server], "a").rows::<String>("SELECT name FROM sqlite_schema");
+    assert_eq!(tables, ["second", "third"]);
+}
