@@ -230,8 +230,8 @@ test("a write's result has the rows of triggers and foreign keys, and those that
   await run(page, "INSERT INTO v VALUES (1), (2), (3); DELETE FROM p; INSERT OR FAIL INTO p VALUES (1), (2), (1)");
   await expect(summaries(page)).toHaveText([/^3 rows changed through triggers/, /^1 row changed, and 50 more through/, /^Failed, but.* stored: 2 rows changed$/]);
   await run(page, "CREATE UNIQUE INDEX u ON t (a); INSERT OR FAIL INTO v VALUES (4), (5), (1)");
-  await expect(summaries(page).last()).toHaveText(/stored: 2 rows changed through/);
-  for (const sql of ["INSERT INTO v VALUES (6), (1)", "INSERT INTO p VALUES (3), (1)", "BEGIN; INSERT OR FAIL INTO p VALUES (3), (1)"]) {
+  await expect(summaries(page).last()).toHaveText(/^Failed after 2 rows changed through.* only if/);
+  for (const sql of ["INSERT INTO p VALUES (3), (1)", "BEGIN; INSERT OR FAIL INTO p VALUES (3), (1)"]) {
     await run(page, sql);
     await expect(summaries(page).last()).toHaveText("Failed");
   }

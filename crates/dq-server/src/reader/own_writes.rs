@@ -13,20 +13,14 @@ use super::shared::Shared;
 use crate::freshness::Need;
 use crate::node::request::read_confirmation::ReadId;
 
-/// How many runs in a row are discarded for lacking a write. Beyond that, a program that keeps writing, and whose calls are all
-/// shorter than the query, would never get a result.
-const DISCARDS_MAX: u32 = 3;
-
 /// A watch's state. Times are in microseconds.
 #[derive(Default)]
 pub(super) struct OwnWrites {
     /// The number of page commits that are known to be applied.
     page_commits: u64,
     pending: Option<Pending>,
-    /// What the latest run includes.
-    included: (u64, u64),
-    /// How many runs have been discarded since one has ended.
-    discarded: u32,
+    /// The index and the number of page commits that the latest call has to include.
+    pub(super) included: (u64, u64),
 }
 
 /// A wait that the event loop holds. Dropping it ends the wait.
@@ -47,21 +41,6 @@ impl OwnWrites {
         {
             self.pending = None;
         }
-    }
-
-    /// Returns whether the run that a dropped call has left has to begin again, because there have been writes since.
-    #[cfg_attr(
-        not(feature = "tokio"),
-        expect(dead_code, reason = "only tasks leave runs")
-    )]
-    pub(super) fn outdates_run(&mut self, shared: &Shared) -> bool {
-        let is_outdated = self.included != written(shared) && self.discarded < DISCARDS_MAX;
-        self.discarded += u32::from(is_outdated);
-        is_outdated
-    }
-
-    pub(super) fn run_has_ended(&mut self) {
-        self.discarded = 0;
     }
 
     pub(super) fn is_waiting(&self) -> bool {

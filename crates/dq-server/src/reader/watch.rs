@@ -102,6 +102,9 @@ pub struct Watch {
     replay_due_at: Option<u64>,
     #[cfg(feature = "tokio")]
     long_run: Option<LongRun>,
+    /// The own writes that the latest run has waited for.
+    #[cfg(feature = "tokio")]
+    run_includes: (u64, u64),
 }
 
 /// A statement with its values.
@@ -171,6 +174,8 @@ impl Watch {
             replay_due_at: None,
             #[cfg(feature = "tokio")]
             long_run: None,
+            #[cfg(feature = "tokio")]
+            run_includes: (0, 0),
         })
     }
 
@@ -187,8 +192,9 @@ impl Watch {
     /// Requires the `tokio` feature.
     ///
     /// As with [`AsyncReader`](crate::AsyncReader), a run that takes longer than 100 µs moves to another thread. If
-    /// the future is dropped, that run continues for the next call. If this node has had writes in between, it begins again, but at
-    /// most three times in a row, so that a result arrives at all. It is cancelled when the watch is dropped.
+    /// the future is dropped, that run continues for the next call, which repeats it if it may lack a write through this node.
+    /// While such writes go on, only a call that lasts for a whole run returns rows; [`Watch::into_stream`] never drops one.
+    /// The run is cancelled when the watch is dropped.
     ///
     /// # Errors
     /// Those of [`Reader::query`]. After any error except `Closed`, the next call waits for the next result.
@@ -205,12 +211,28 @@ impl Watch {
             self.due().await.inspect_err(|_| self.long_run = None)?;
             // Otherwise a task that only reads would never yield.
             tokio::task::coop::consume_budget().await;
-            if let Some((run, rows)) = self.rows().await.transpose()?
-                && let Some(result) = self.settle(run)
-            {
+            let Some((run, rows)) = self.rows().await.transpose()? else {
+                continue;
+            };
+            if self.run_includes != self.own_writes.included && self.is_outdated(&run) {
+                self.charge(&run);
+            } else if let Some(result) = self.settle(run) {
                 return result.map(|_| rows);
             }
         }
+    }
+
+    /// Returns whether a page that a run has read has changed since.
+    #[cfg(feature = "tokio")]
+    fn is_outdated(&self, run: &Run) -> bool {
+        run.read_set.as_ref().is_some_and(|read| {
+            let changes = read.version.changes_to(&self.reader.database.newest());
+            (changes.iter()).any(|page| {
+                read.pages
+                    .as_ref()
+                    .is_none_or(|it| it.binary_search(page).is_ok())
+            })
+        })
     }
 
     /// Runs the query, or awaits the run that an earlier call started. Returns `None` if it has to be rerun.
@@ -219,6 +241,7 @@ impl Watch {
         use super::connection::is_too_long;
 
         if self.long_run.is_none() {
+            self.run_includes = self.own_writes.included;
             let (run, rows) = self.query.rows(&self.reader.short());
             if !run.outcome.as_ref().is_err_and(is_too_long) {
                 return Some(Ok((run, rows)));
@@ -274,7 +297,6 @@ impl Watch {
         use dq_client::internals::local::clock;
 
         self.own_writes.begin();
-        (self.long_run).take_if(|_| self.own_writes.outdates_run(&self.reader.shared));
         let mut held = self.reader.shared.hold_paused_clock().await;
         let mut sleep = std::pin::pin!(tokio::time::sleep(Duration::ZERO));
         std::future::poll_fn(|context| {
@@ -305,8 +327,6 @@ impl Watch {
     /// The blocking version of [`Watch::due`]. Returns false on timeout.
     fn due_within(&mut self, began: Instant, timeout: Duration) -> Result<bool> {
         let waker = Waker::from(Arc::new(Unpark(thread::current())));
-        #[cfg(feature = "tokio")]
-        drop(self.long_run.take());
         self.own_writes.begin();
         loop {
             self.alarm.waker.register(&waker);
@@ -394,10 +414,6 @@ impl Watch {
         if now < self.not_before {
             return Ok(Next::Wait(wake_at.min(self.not_before)));
         }
-        #[cfg(feature = "tokio")]
-        if self.long_run.is_some() {
-            return Ok(Next::Run);
-        }
         let limits = (self.age.is_none(), self.reader.timeout);
         let until = (self.own_writes).poll(shared, &self.alarm.waker, limits, now);
         let until = until.inspect_err(|_| self.seen = None)?;
@@ -435,12 +451,8 @@ impl Watch {
         check
     }
 
-    /// Reports a run's read set to the event loop. Returns the result if it differs from the previous one.
-    fn settle(&mut self, run: Run) -> Option<Outcome> {
-        // Drop any run that a task abandoned, because its rows would be older than these.
-        #[cfg(feature = "tokio")]
-        drop(self.long_run.take());
-        self.own_writes.run_has_ended();
+    /// Counts a run towards the rate limits.
+    fn charge(&mut self, run: &Run) {
         let shared = &self.reader.shared;
         shared.watches.runs.fetch_add(1, Ordering::Relaxed);
         self.paid_off_at = self.paid_off_at.max(run.began) + SHARE * run.cpu_time;
@@ -450,6 +462,15 @@ impl Watch {
             .charge(run.began, run.cpu_time, watches);
         let rested = self.paid_off_at.saturating_sub(BURST).max(all_rested);
         self.not_before = rested.max(run.began.saturating_add(self.interval));
+    }
+
+    /// Reports a run's read set to the event loop. Returns the result if it differs from the previous one.
+    fn settle(&mut self, run: Run) -> Option<Outcome> {
+        // Drop any run that a task abandoned, because its rows would be older than these.
+        #[cfg(feature = "tokio")]
+        drop(self.long_run.take());
+        self.charge(&run);
+        let shared = &self.reader.shared;
         let is_transient = run.outcome.as_ref().is_err_and(is_transient);
         let Some(read_set) = run.read_set.filter(|_| !is_transient) else {
             // A transient error says nothing about the rows, and the read set may be incomplete.

@@ -368,10 +368,12 @@ async fn run_of_a_dropped_call_is_not_returned_after_a_write() {
     let sql = "WITH RECURSIVE c(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM c LIMIT 100000) SELECT max(n) FROM counter, c";
     let mut watch = db.watch(sql, ()).expect("it runs");
     for n in 1..4 {
-        let _ = tokio::time::timeout(Duration::from_millis(5), watch.next::<i64>()).await;
-        db.execute("UPDATE counter SET n = ?", (2 * n,))
-            .await
-            .expect("stored");
+        for value in [-1, -2, -3, -4, 2 * n] {
+            let _ = tokio::time::timeout(Duration::from_millis(1), watch.next::<i64>()).await;
+            db.execute("UPDATE counter SET n = ?", (value,))
+                .await
+                .expect("stored");
+        }
         assert_eq!(watch.next::<i64>().await.expect("rows"), [2 * n]);
         db.execute("UPDATE counter SET n = n + 1", ())
             .await

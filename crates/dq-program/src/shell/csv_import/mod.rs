@@ -134,17 +134,14 @@ impl<W: Write> Shell<'_, W> {
                 // A pipe cannot be read again.
                 let again = file.is_file().then(|| File::open(file).ok()).flatten();
                 let again = again.map(|it| decode::text(it, import.encoding.or(self.encoding)));
-                let advice = match again.and_then(|text| title::find_start(text, import)) {
-                    // Only the user can tell names from values.
-                    Some(Start { skip, line, text }) if line > names => format!(
-                        "if line {line} ({text}) has the names of the columns, add --skip {skip}. Otherwise: {advice}"
-                    ),
-                    Some(_) => advice,
-                    None => format!(
-                        "if line {names} is a title, add --skip {names}. Otherwise: {advice}"
-                    ),
-                };
-                format!("{problem}; nothing was imported: {advice}")
+                let starts = again.map_or_default(|text| title::candidates(text, import));
+                // Only the user can tell names from values.
+                let offers = String::from_iter(starts.iter().filter(|it| it.line > names).map(|Start { skip, line, text }| {
+                    format!("If line {line} ({text}) has the names of the columns, add --skip {skip}. ")
+                }));
+                format!(
+                    "{problem}; nothing was imported. {offers}To begin at any other line, pass --skip the number of rows before it. Otherwise: {advice}"
+                )
             }
         };
         if !within {

@@ -228,7 +228,7 @@ impl<R: BufRead> Reader<R> {
 impl Failure {
     /// Reports a tab as a space if the value ends after it, so that it is not taken for the separator.
     fn before(mut self, rest: &[u8], separator: u8) -> Failure {
-        let next = rest.iter().find(|byte| !b" \t".contains(byte));
+        let next = rest.iter().find(|byte| **byte != b' ');
         if let Failure::TextOutsideQuotes {
             byte: byte @ b'\t', ..
         } = &mut self

@@ -14,7 +14,8 @@ const SAMPLE: usize = 1000;
 /// How many characters of a row are shown.
 const SHOWN: usize = 40;
 
-/// The first row that is as wide as the table.
+/// A row that may have the names of the columns.
+#[derive(Clone, PartialEq)]
 pub(super) struct Start {
     /// The number of rows before it.
     pub(super) skip: usize,
@@ -23,8 +24,8 @@ pub(super) struct Start {
     pub(super) text: String,
 }
 
-/// Reads the beginning of a file. The table's width is the one that accounts for the most values.
-pub(super) fn find_start(text: impl BufRead, import: Import) -> Option<Start> {
+/// Returns the first row that is nearly as wide as the table, and the first that is, if that is another. The table's width is the one that accounts for the most values.
+pub(super) fn candidates(text: impl BufRead, import: Import) -> Vec<Start> {
     let mut format = import.format;
     let mut reader = Reader::new(text, format, *STATEMENT_BYTES_MAX);
     let (mut whole, mut row, mut rows) = (Row::default(), Row::default(), Vec::new());
@@ -49,10 +50,7 @@ pub(super) fn find_start(text: impl BufRead, import: Import) -> Option<Start> {
             .iter()
             .rposition(|it| !it.is_empty())
             .map_or(0, |at| at + 1);
-        let has_other_separator = values
-            .iter()
-            .any(|it| it.iter().any(|byte| b";\t".contains(byte)));
-        if values.iter().filter(|it| !it.is_empty()).count() > 1 && !has_other_separator {
+        if values.iter().filter(|it| !it.is_empty()).count() > 1 {
             let text = visible(&String::from_iter(
                 String::from_utf8_lossy(text).chars().take(SHOWN),
             ));
@@ -64,10 +62,21 @@ pub(super) fn find_start(text: impl BufRead, import: Import) -> Option<Start> {
     for (width, ..) in &rows {
         *values.entry(*width).or_insert(0) += width;
     }
-    let (usual, _) = values
+    let usual = values
         .into_iter()
-        .max_by_key(|(width, count)| (*count, *width))?;
+        .max_by_key(|(width, count)| (*count, *width));
+    let usual = usual.map_or(0, |(width, _)| width);
     // The last columns may have no names.
-    let is_as_wide = |width, fields| fields >= usual && 2 * width > usual;
-    (rows.into_iter()).find_map(|(width, fields, start)| is_as_wide(width, fields).then_some(start))
+    let nearly = rows
+        .iter()
+        .find(|(width, fields, _)| *fields >= usual && 2 * width > usual);
+    let fully = rows.iter().find(|(width, ..)| *width >= usual);
+    let mut found = Vec::from_iter(
+        nearly
+            .into_iter()
+            .chain(fully)
+            .map(|(.., start)| start.clone()),
+    );
+    found.dedup();
+    found
 }

@@ -16,7 +16,7 @@ use crate::http::client::STOPPING;
 use crate::load::has_schema;
 use crate::settings::changes_setting;
 use crate::shell::{Link, ShellError};
-use crate::sql::classify::{Effect, StatementKind, controls_transaction, may_write, tokens};
+use crate::sql::classify::{Effect, StatementKind, controls_transaction, may_write};
 use crate::sql::splitter::{Statement, begins_with};
 use crate::sql::{hint, statements};
 
@@ -51,7 +51,7 @@ enum Event {
         writes: bool,
         ms: f64,
     },
-    /// It has failed, but these changes stay, as with `OR FAIL`.
+    /// It has failed, but these changes stay, as with `OR FAIL`. If all are indirect, SQLite does not tell whether they do.
     Kept { changes: Changes },
     /// The script has ended with a setting, which no statement gets to use.
     UnusedSetting,
@@ -193,16 +193,13 @@ impl Script {
                 .link
                 .error_code
                 .is_some_and(|code| code & 0xff == CONSTRAINT);
-            // The total also counts what triggers did for a statement that was then undone.
-            let is_kept = |it: &Changes| {
-                it.direct > 0
-                    || it.indirect > 0 && tokens(sql).any(|it| it.eq_ignore_ascii_case("FAIL"))
-            };
             // An open transaction is about to be rolled back.
             if counts
                 && is_constraint
                 && !self.link.is_in_transaction()
-                && let Some(changes) = self.changes_since(before).filter(is_kept)
+                && let Some(changes) = self
+                    .changes_since(before)
+                    .filter(|it| it.direct > 0 || it.indirect > 0)
             {
                 self.send(&Event::Kept { changes });
             }

@@ -173,7 +173,8 @@ export class Results {
     this.hasFailed = true;
     const verdict = isCancelled && error.startsWith("interrupted") ? "Cancelled" : "Failed";
     failed?.summary.replaceChildren(make("span", { class: "error" }, verdict));
-    if (failed?.kept) failed.summary.append(`, but what it did before the error is stored: ${changed(failed.kept)}`);
+    if (failed?.kept?.direct) failed.summary.append(`, but what it did before the error is stored: ${changed(failed.kept)}`);
+    else if (failed?.kept) failed.summary.append(` after ${changed(failed.kept)}. They stay only if the error's conflict action is FAIL.`);
     conclude(failed ? `Statement ${failed.number}, at line ${failed.line}: ${error}` : `The script has stopped: ${error}`, "error");
     const left = (this.#plan?.count ?? 0) - (failed?.number ?? this.#succeeded);
     if (left > 0) conclude(`Not run: the remaining ${counted(left, "statement")}.`, "soft");
