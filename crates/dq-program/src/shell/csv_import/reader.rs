@@ -204,10 +204,16 @@ impl<R: BufRead> Reader<R> {
                     continue;
                 }
                 begun = true;
-                let (rest, separator) = (&chunk[used..], scanner.format.separator);
-                if (scanner.take(byte, row)).map_err(|failure| failure.before(rest, separator))? {
-                    ended = true;
-                    break;
+                match scanner.take(byte, row) {
+                    Ok(false) => {}
+                    Ok(true) => {
+                        ended = true;
+                        break;
+                    }
+                    Err(failure) => {
+                        self.input.consume(used);
+                        return Err(failure.before(&mut self.input, scanner.format.separator));
+                    }
                 }
                 used += scanner.take_ordinary(&chunk[used..], row);
             }
@@ -227,12 +233,15 @@ impl<R: BufRead> Reader<R> {
 
 impl Failure {
     /// Reports a tab as a space if the value ends after it, so that it is not taken for the separator.
-    fn before(mut self, rest: &[u8], separator: u8) -> Failure {
-        let next = rest.iter().find(|byte| **byte != b' ');
+    fn before(mut self, rest: impl BufRead, separator: u8) -> Failure {
+        let mut next = rest
+            .bytes()
+            .map_while(Result::ok)
+            .filter(|byte| *byte != b' ');
         if let Failure::TextOutsideQuotes {
             byte: byte @ b'\t', ..
         } = &mut self
-            && next.is_some_and(|next| [separator, b'\r', b'\n'].contains(next))
+            && (next.next()).is_some_and(|next| [separator, b'\r', b'\n'].contains(&next))
         {
             *byte = b' ';
         }

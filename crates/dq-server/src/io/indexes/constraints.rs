@@ -131,7 +131,16 @@ fn tokens(sql: &str) -> Vec<(Token<'_>, Range<usize>)> {
     let (mut tokens, mut found) = (Tokens::new(sql), Vec::new());
     while let Some(token) = tokens.next() {
         let start = sql.len() - tokens.since_last().len();
-        found.push((token, start..start + tokens.text().len()));
+        let end = start + tokens.text().len();
+        match found.last_mut() {
+            // A doubled quote ends one token, and begins another.
+            Some((_, Range { end: last, .. }))
+                if sql[..start].ends_with('"') && tokens.text().starts_with('"') =>
+            {
+                *last = end
+            }
+            _ => found.push((token, start..end)),
+        }
     }
     found
 }
