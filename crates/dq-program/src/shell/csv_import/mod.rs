@@ -179,8 +179,13 @@ impl<W: Write> Shell<'_, W> {
             }
             columns.names = self.create((table, &full_name), &row, import)?;
             columns.line = Some(row.line);
+            let may_be_title = row.len() == 1;
             separator_check.add(&row, import);
             more = next(rows, &mut row)?;
+            // A title has none of the tabs of the table below it.
+            if may_be_title && more && row.values().any(|it| it.contains(&b'\t')) {
+                separator_check = SeparatorCheck::default();
+            }
         } else if more && has_names(&row, &columns.names) {
             let text = "the first row has the names of the columns, and is imported too: add --skip 1 to leave it out";
             complain(table, &text);

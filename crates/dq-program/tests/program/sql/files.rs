@@ -160,6 +160,12 @@ fn import_rejects_ambiguous_files_and_suggests_an_option() {
             skip,
             "1|2|3",
         ),
+        (
+            b"Title\n1\t2\n",
+            "line 2 and the rows after it",
+            comma,
+            "1\t2",
+        ),
         (b"Title\na,b\n1,2\n", "line 2 has 2 fields", skip, "1|2"),
         (
             b"Bank,,\nAccount,7,\n\n\"To\nday\",,\na,b,c\n1,2,\n4,5,6\n",
