@@ -289,6 +289,8 @@ impl Pool {
         let policy = RetryPolicy::default().idempotent();
         let applied = self.retry(policy, |session| Ok(applied(session)?));
         let applied = applied.map_err(MigrateError::Unreadable)?;
+        let begun = in_begun_order(migrations, &applied);
+        let migrations = begun.as_deref().unwrap_or(migrations);
         // Usually there is nothing to do, and no need to wait for the write lock.
         let first = migrations.len() - pending(migrations, &applied)?.len();
         for migration in &migrations[..first] {
@@ -430,6 +432,20 @@ fn applied(session: &mut Session) -> Result<Vec<(String, String)>> {
     session.query(sql, ())?.collect()
 }
 
+/// Returns Flyway's files in the order of their names, if dq 0.11 has applied some of them so, and they fit no other order.
+fn in_begun_order(
+    migrations: &[Migration],
+    applied: &[(String, String)],
+) -> Option<Vec<Migration>> {
+    pending(migrations, applied).err()?;
+    migrations
+        .is_sorted_by_key(|it| order(&it.name))
+        .then_some(())?;
+    let mut by_name = migrations.to_vec();
+    by_name.sort_by(|a, b| (order(&a.name).0, &a.name).cmp(&(order(&b.name).0, &b.name)));
+    pending(&by_name, applied).is_ok().then_some(by_name)
+}
+
 /// Returns the migrations that have not been applied yet.
 fn pending<'m>(
     migrations: &'m [Migration],
@@ -561,6 +577,9 @@ mod tests {
         let mut applied = Vec::from_iter(all[..5].iter().map(row));
         applied.sort();
         assert_eq!(pending(&all, &applied).expect("the same ones"), &all[5..]);
+        let begun = in_begun_order(&all, &applied[..2]).expect("V1.1 and V10 were applied");
+        assert_eq!(pending(&begun, &applied[..2]).expect("it goes on").len(), 4);
+        assert_eq!(in_begun_order(&all, &[row(&all[0]), row(&all[3])]), None);
         applied.retain(|(name, _)| name != "V2__d");
         pending(&all, &applied).expect_err("one was left out");
     }
