@@ -88,6 +88,8 @@ pub(crate) struct Settings {
     lost_counters: [bool; 3],
     /// The value of `last_insert_rowid()`, if the last statement that may have set it has reported it.
     row_id: Option<i64>,
+    /// Whether it has ever been other than 0.
+    has_had_row_id: bool,
 }
 
 impl Settings {
@@ -156,6 +158,19 @@ impl Settings {
         // A connection reports 0 for a value that it has not been given.
         if id != 0 || !self.lost_counters[0] {
             self.row_id = Some(id);
+        }
+        self.has_had_row_id |= id != 0;
+    }
+
+    /// Asks for an unknown `last_insert_rowid()` that may still be 0. A new connection has that value too, so it must not count as lost.
+    pub(crate) fn ask_for_first_row_id(&mut self, session: &mut Session) {
+        let is_due = self.counters[0]
+            && !self.lost_counters[0]
+            && self.row_id.is_none()
+            && !self.has_had_row_id;
+        // Without an answer, it stays unknown.
+        if is_due && let Ok(id) = session.query_one("SELECT last_insert_rowid()", ()) {
+            self.observe_row_id(id);
         }
     }
 

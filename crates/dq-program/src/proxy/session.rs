@@ -199,6 +199,8 @@ impl Session {
         let followed_up = self.follow_up(call, &text, &script, failure);
         if let Some(id) = row_id {
             self.settings.observe_row_id(id);
+        } else if let (false, Some(relay)) = (self.is_in_transaction(), &mut self.relay) {
+            self.settings.ask_for_first_row_id(relay.session());
         }
         self.follow_up = began..Instant::now();
         followed_up

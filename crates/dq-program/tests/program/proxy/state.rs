@@ -332,6 +332,9 @@ fn hidden_call_of_last_insert_rowid_is_right_or_fails() {
     let fixture = Fixture::start();
     fixture.pool.run("CREATE TABLE line (id DEFAULT (last_insert_rowid())); CREATE VIEW v AS SELECT last_insert_rowid() AS a");
     let mut client = fixture.client();
+    assert_contains!(client.exec("INSERT INTO t (id) VALUES ('text')"), "FAILURE");
+    fixture.lose("FROM v");
+    assert_eq!(client.query("SELECT a FROM v"), r#"ROWS "a" | i0"#);
     client.run("INSERT INTO t (id) VALUES (41)");
     for _ in 0..2 {
         fixture.lose("FROM v");
