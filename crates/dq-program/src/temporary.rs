@@ -41,6 +41,7 @@ pub(crate) fn delete_on_signal_after(cancel: impl FnOnce() + Send + 'static) -> 
 /// Deletes the directories, and dies of a signal, so that the parent sees the cause. Process 1 of a container cannot.
 pub(crate) fn die_of(received: Signal) -> ! {
     let _no_more = delete_all();
+    // If either fails, the exit status says the same.
     let _ = SigSet::from(received).thread_unblock();
     let _ = signal::raise(received);
     process::exit(128 + received as i32)

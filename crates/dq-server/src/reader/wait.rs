@@ -103,7 +103,7 @@ impl Shared {
     /// Ends a local read's wait for this index. `Unsupported` means that the leader has to answer this read too.
     fn caught_up(&self, index: u64, waited: Result<()>) -> Result<()> {
         if waited.is_ok() {
-            // A confirmation may have ended the wait, and the index may belong to the log before a restore.
+            // A confirmation may have ended the wait, and the index may belong to the log before a restore. A higher one stays.
             let _ = (self.forwarded).compare_exchange(index, 0, Ordering::SeqCst, Ordering::SeqCst);
         } else if self.admit(Need::Any) != Verdict::Now {
             return Err(Error::new(

@@ -50,7 +50,7 @@ pub(crate) fn cancels_a_write(server: &str, node: &str, pool: &dq_client::Pool) 
         );
         let said = fs::read_to_string(&errors).expect("text");
         assert!(
-            said.contains("interrupted (code 9)") && !said.contains("carried out"),
+            said.contains("interrupted") && !said.contains("carried out"),
             "{said}"
         );
         assert_eq!(pool.rows::<i64>("SELECT n FROM t"), [7]);

@@ -168,6 +168,7 @@ async fn supervise(
     let patience = Instant::now() + GRACE;
     loop {
         let interrupt = interrupt.clone();
+        // If this attempt fails, the next one follows.
         let _ = spawn_blocking(move || end_statement(&interrupt, patience)).await;
         if timeout(CANCEL_AGAIN, &mut running).await.is_ok() {
             return;
