@@ -304,7 +304,7 @@ fn documented_example_serves_clients() {
     let (text, _) = rest.split_once("```\n").expect("it ends");
     let scratch = tempfile::tempdir().expect("a directory");
     let location = scratch.path().to_str().expect("text");
-    let address = format!("127.{}.7.1:9001", 1 + std::process::id() % 250);
+    let address = dq_blackbox::free_network().expect("a network") + ".1:9001";
     let text = text
         .replace("127.0.0.1:9001", &address)
         .replace("/tmp/dq-c", location);

@@ -7,7 +7,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
-use std::sync::atomic::{AtomicU32, Ordering};
 
 use dq_blackbox::program::Run;
 use dq_blackbox::servers::Kind;
@@ -28,12 +27,10 @@ pub(crate) struct Site {
 
 impl Site {
     pub(crate) fn new(documented: BTreeSet<String>) -> Site {
-        static NEXT: AtomicU32 = AtomicU32::new(1);
-        let (process, number) = (std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
         let site = Site {
             documented,
             used: RefCell::default(),
-            net: format!("127.{}.{number}", 1 + process % 250),
+            net: dq_blackbox::free_network().expect("a network"),
             root: tempfile::tempdir().expect("a directory"),
             nodes: BTreeMap::new(),
         };

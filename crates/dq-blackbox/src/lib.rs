@@ -34,3 +34,4 @@ pub mod vitals;
 pub mod wire;
 
 pub use dq_raft::testing::rng;
+pub use ports::free_network;

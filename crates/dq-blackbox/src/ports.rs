@@ -27,6 +27,25 @@ pub fn free_address() -> io::Result<String> {
     Ok(format!("127.0.0.1:{}", blocks.next_port()?))
 }
 
+/// Returns the first three numbers of a loopback network, such as `127.9.4`, for a test whose ports are fixed. No other test
+/// gets it while this process runs.
+///
+/// # Errors
+/// No address of any such network can be bound.
+pub fn free_network() -> io::Result<String> {
+    static RESERVATIONS: Mutex<Vec<UdpSocket>> = Mutex::new(Vec::new());
+    let reserve = |number: u32| {
+        let network = format!("127.{}.{}", 1 + number / 250 % 250, number % 250);
+        let reservation = UdpSocket::bind((format!("{network}.1"), PORTS.start)).ok()?;
+        Some((network, reservation))
+    };
+    // As with blocks, this avoids the network of a process that has just exited.
+    let found = (std::process::id()..).take(1000).find_map(reserve);
+    let (network, reservation) = found.ok_or_else(|| io::Error::other("no free network"))?;
+    (RESERVATIONS.lock().unwrap_or_else(PoisonError::into_inner)).push(reservation);
+    Ok(network)
+}
+
 /// The blocks of a process.
 struct Blocks {
     reservations: VecDeque<UdpSocket>,
@@ -77,6 +96,13 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
+
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn network_is_given_out_once() {
+        let networks = BTreeSet::from_iter((0..300).map(|_| free_network().expect("one is free")));
+        assert_eq!(networks.len(), 300);
+    }
 
     #[test]
     fn allocators_never_share_a_port() {
