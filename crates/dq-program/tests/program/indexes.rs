@@ -165,6 +165,22 @@ fn constraint_with_duplicates_takes_no_more() {
     db.check_integrity();
 }
 
+/// dq 0.11 has only added triggers, and written a version into the header that calls for no check.
+#[test]
+fn constraint_that_was_left_wrong_is_right_for_the_first_query() {
+    let server = node_with(
+        3_050_000,
+        &format!(
+            "CREATE TABLE fee (n, s AS (sign(n)) UNIQUE);
+             WITH RECURSIVE c(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM c LIMIT 20000) INSERT INTO fee SELECT i FROM c;
+             CREATE TRIGGER \"{}insert_sqlite_autoindex_fee_1\" AFTER INSERT ON fee BEGIN SELECT RAISE(ABORT, 'no'); END",
+            dq_vfs::DUPLICATES_TRIGGER
+        ),
+    );
+    let db = pool([&server], "db");
+    assert_eq!(db.number("SELECT count(*) FROM fee WHERE s = 1"), 20_000);
+}
+
 #[test]
 fn constraint_with_duplicates_gives_the_right_rows_and_comes_back() {
     for (key, rest) in [

@@ -77,8 +77,7 @@ pub(crate) fn start(pipe: ClientEnd, mailbox: &Mailbox, id: u64, check: IndexChe
         });
         match rebuilt {
             Ok(session) => {
-                report(Progress::Watching);
-                if let Err(error) = watch(session, &name) {
+                if let Err(error) = watch(session, &name, || report(Progress::Watching)) {
                     log::info!("{name}: no longer waiting for duplicates to be deleted: {error}");
                 }
                 report(Progress::Done);
@@ -97,16 +96,21 @@ pub(crate) fn start(pipe: ClientEnd, mailbox: &Mailbox, id: u64, check: IndexChe
     }
 }
 
-/// Returns once every index that had duplicates is unique again.
-fn watch(mut session: Session, name: &str) -> Result<(), Failure> {
+/// Returns once every index that had duplicates is unique again. Calls `admit_clients` before it first waits for that.
+fn watch(mut session: Session, name: &str, admit_clients: impl FnOnce()) -> Result<(), Failure> {
+    let mut admit_clients = Some(admit_clients);
     loop {
         let began = Instant::now();
         match duplicates::restore_uniqueness(&mut session, name) {
             Ok(true) => return Ok(()),
             Err(error) if !error.is_busy() => return Err(error),
-            // Looking for duplicates takes a scan.
-            _ => thread::sleep(PAUSE.max(10 * began.elapsed())),
+            _ => {}
         }
+        if let Some(admit) = admit_clients.take() {
+            admit();
+        }
+        // Looking for duplicates takes a scan.
+        thread::sleep(PAUSE.max(10 * began.elapsed()));
     }
 }
 

@@ -32,7 +32,7 @@ const RETRY_MS: u64 = 60_000;
 pub struct IndexCheck {
     /// The name of the database.
     pub database: Bytes,
-    /// Whether to check and rebuild them. Otherwise, it only waits for duplicates to be deleted.
+    /// Whether to check and rebuild them. Otherwise, it only looks after those with duplicates.
     pub rebuilds: bool,
     /// C dqlite has written the database, so no application has done so with functions of its own.
     pub is_of_c: bool,
@@ -207,7 +207,7 @@ impl Replica {
         leader.sweep = next.clone().map_or(Sweep::Done, Sweep::At);
         if let Some(name) = next {
             // A snapshot of C dqlite may also hold an application's database, which no SQL client has asked for.
-            self.start_index_check(&name, true, false);
+            self.start_index_check(&name, Progress::Rebuilding, true, false);
         }
     }
 
@@ -245,17 +245,15 @@ impl Replica {
             Some(it) if it.schema == database.committed.schema_id() => false,
             _ => has_changed && !database.committed.holds_nothing(),
         };
-        if is_due {
-            let is_of_c = database.indexed_by() == IndexedBy::CDqlite;
-            self.start_index_check(&opening.name, true, is_of_c);
-        } else if matches!(database.indexed_by(), IndexedBy::Unstated(_))
+        // dq 0.11 may have found duplicates in a constraint, and left its index wrong.
+        let may_have_duplicates = matches!(database.indexed_by(), IndexedBy::Unstated(_))
             && !database.committed.holds_nothing()
-            && !leader.index_checks.contains_key(&opening.name)
-        {
-            // dq 0.11 may have found duplicates in a constraint, and left its index wrong.
-            self.start_index_check(&opening.name, false, false);
+            && !leader.index_checks.contains_key(&opening.name);
+        if is_due || may_have_duplicates {
+            let is_of_c = database.indexed_by() == IndexedBy::CDqlite;
+            self.start_index_check(&opening.name, Progress::Rebuilding, is_due, is_of_c);
         }
-        is_due
+        is_due || may_have_duplicates
     }
 
     /// Makes sure that an index gets its uniqueness back, after a client has met the triggers that stand in for it.
@@ -266,21 +264,22 @@ impl Replica {
             .as_ref()
             .and_then(|it| it.index_checks.get(name));
         if self.settings.checks_indexes && latest.is_none_or(|it| it.progress == Progress::Done) {
-            self.start_index_check(name, false, false);
+            self.start_index_check(name, Progress::Watching, false, false);
         }
     }
 
-    fn start_index_check(&mut self, name: &Bytes, rebuilds: bool, is_of_c: bool) {
+    fn start_index_check(
+        &mut self,
+        name: &Bytes,
+        progress: Progress,
+        rebuilds: bool,
+        is_of_c: bool,
+    ) {
         let (Some((name, database)), Some(leader)) = (
             self.databases.by_name.get_key_value(name),
             &mut self.leadership.leader,
         ) else {
             return;
-        };
-        let progress = if rebuilds {
-            Progress::Rebuilding
-        } else {
-            Progress::Watching
         };
         let (schema, began) = (database.committed.schema_id(), self.now);
         leader.index_checks.insert(
