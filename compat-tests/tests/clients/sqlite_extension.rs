@@ -619,3 +619,30 @@ fn backfill_may_change_more_than_the_old_pages_limit() {
     bed.python(0, "backfill").succeeds();
     assert_eq!(bed.pool().number("SELECT sum(n) FROM t"), 3000);
 }
+
+#[test]
+#[cfg(target_os = "linux")]
+fn linearizable_reads_ask_the_node_on_their_machine() {
+    needs!("/usr/bin/python3", "unshare", "ip", "curl");
+    let namespaces = ["-mn", "--pid", "--fork", "--kill-child", "--mount-proc"];
+    if !Command::new("unshare")
+        .args(namespaces)
+        .arg("true")
+        .outcome()
+        .0
+    {
+        return skip("a network of its own takes root");
+    }
+    let directory = TempDir::new().expect("a directory");
+    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("python/neighbour.py");
+    Command::new("unshare")
+        .args(namespaces)
+        .arg("/usr/bin/python3")
+        .args([
+            script,
+            Kind::Dq.program().expect("it is built"),
+            sqlite_extension(),
+        ])
+        .current_dir(&directory)
+        .succeeds();
+}

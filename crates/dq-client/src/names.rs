@@ -264,6 +264,23 @@ impl Names {
         entry.map(|it| it.addresses.clone()).unwrap_or_default()
     }
 
+    /// Returns the last good answer for an address. If there is none, it waits for a lookup, but never beyond the deadline.
+    pub(crate) fn known_by(&self, address: &str, deadline: Instant) -> Option<Vec<SocketAddr>> {
+        let known = Some(self.known(address)).filter(|it| !it.is_empty());
+        let impatient = Names {
+            is_patient: false,
+            ..self.clone()
+        };
+        let answer = || impatient.resolve(address, deadline, OldAddresses::Accept);
+        known.or_else(|| Some(answer().ok()?.addresses))
+    }
+
+    /// Looks up a name that has had an answer, and returns whether only that old one is left, as after a container has stopped.
+    pub(crate) fn is_unconfirmed(&self, name: &str) -> bool {
+        let answer = || self.resolve(name, crate::leader::deadline(SLOW), OldAddresses::Accept);
+        !self.known(name).is_empty() && answer().is_ok_and(|it| it.is_old)
+    }
+
     /// Records which of a name's addresses a connection has reached, and returns the one before.
     pub(crate) fn replace_reached(
         &self,

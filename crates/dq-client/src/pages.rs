@@ -16,6 +16,7 @@ mod keepalive;
 mod local;
 mod locking;
 mod nearest;
+mod neighbour;
 mod observer;
 mod owner;
 mod resume;
@@ -140,8 +141,10 @@ pub struct PageSession {
     watched: Weak<Watched>,
     /// The watchdog has ended an attempt of the current call. The next is left alone, since it may only be slow.
     was_shut_down: bool,
-    /// The node that the application prefers, if the connection leads to another.
+    /// The first node of the store, if the connection leads to another.
     nearer_node: Option<String>,
+    /// The connection leads to the neighbour, which has turned out to lag.
+    is_lagging: bool,
     pending: Option<PendingLock>,
     /// Set while the session holds the lock or a place in its queue.
     holder: Option<Arc<Holder>>,
@@ -169,6 +172,7 @@ impl PageSession {
             watched: Weak::new(),
             was_shut_down: false,
             nearer_node: None,
+            is_lagging: false,
             pending: None,
             holder: None,
             owner: None,
@@ -209,14 +213,19 @@ impl PageSession {
     /// # Errors
     /// No leader confirms the version within the acquire timeout, or the node rejects the request.
     pub fn pin(&mut self, cached: Option<VersionId>) -> Result<Update, PageError> {
-        if self.is_local()
-            && let Some(address) = &self.nearer_node
-            && self.client.has_recovered(address, &self.database)
-        {
+        if self.should_move() {
             self.disconnect();
         }
-        let update =
-            self.retry(|session, until| session.request_pin(cached, until, Update::new))?;
+        let mut waited = Duration::ZERO;
+        let update = self.retry(|session, until| {
+            let began = Instant::now();
+            let update = session.request_pin(cached, until, Update::new);
+            waited = began.elapsed();
+            update
+        })?;
+        if waited >= neighbour::LAGGING {
+            self.note_lag();
+        }
         self.set_snapshot(update.version);
         Ok(update)
     }
@@ -400,7 +409,7 @@ impl PageSession {
     /// Closes the connection, which makes the node release everything.
     fn disconnect(&mut self) {
         (self.conn, self.holder, self.has_pin) = (None, None, false);
-        (self.pending, self.has_pinned_before) = (None, false);
+        (self.pending, self.has_pinned_before, self.is_lagging) = (None, false, false);
     }
 
     fn deadline(&self) -> Instant {
@@ -431,13 +440,16 @@ impl PageSession {
 
     fn connect(&mut self, until: Instant) -> crate::Result<()> {
         if self.conn.is_none() {
-            let conn = self.client.open(&self.database, self.is_writer, until)?;
-            if self.is_writer {
+            self.conn = Some(if self.is_writer {
+                let conn = self.client.open_writer(&self.database, until)?;
                 self.watched = self.client.watched(&conn);
+                conn
             } else {
-                self.nearer_node = self.client.nearer_node(&conn);
-            }
-            self.conn = Some(conn);
+                let conn = self.client.open_reader(&self.database, self.reads, until)?;
+                let first = self.client.nearest(Reads::Local);
+                self.nearer_node = first.filter(|it| it != conn.address());
+                conn
+            });
         }
         Ok(())
     }

@@ -296,6 +296,10 @@ impl Roster {
         lock(&self.0.state)
     }
 
+    pub(crate) fn is_of_node(&self) -> bool {
+        matches!(self.0.source, Source::Node(_))
+    }
+
     pub(crate) fn identity(&self) -> Option<Identity> {
         match &self.0.source {
             Source::Node(node) => node.identity(),
@@ -354,7 +358,7 @@ impl Roster {
     /// Has the members' names looked up now and then, so that a failover needs no name server.
     pub(crate) fn look_ahead(&self, config: &Config) {
         // A node does that for its clients, and a tunnel resolves names by itself.
-        if matches!(self.0.source, Source::Node(_)) || config.tunnel.is_some() {
+        if self.is_of_node() || config.tunnel.is_some() {
             return;
         }
         let mut state = self.state();

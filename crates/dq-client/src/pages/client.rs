@@ -1,16 +1,18 @@
 //! Chooses a node for a page session, connects to it, and decides how long to wait for it.
 
+use std::collections::VecDeque;
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::{Duration, Instant};
 
 use dq_os::lock;
 use dq_wire::pages::{PAGE_SESSION_ID, PageRequest, PageResponse, VFS_PAGES};
-use dq_wire::{Request, Response};
+use dq_wire::{Request, Response, Role};
 
 use super::fences::Conditions;
 use super::health::{Health, TIMEOUT_MAX};
 use super::keepalive::Keepalives;
+use super::neighbour::{Neighbour, is_on_this_machine};
 use super::{PageSession, Reads, Watermark};
 use crate::cluster::list_databases;
 use crate::config::Config;
@@ -20,7 +22,7 @@ use crate::leader::watchdog::Watched;
 use crate::leader::{Connector, deadline};
 use crate::protocol::Reply;
 use crate::roster::{Contact, FOREIGN, Greeting, Roster};
-use crate::store::NodeStore;
+use crate::store::{Member, NodeStore};
 
 /// The time that a node gets to respond even if the caller's deadline has passed, or the node is suspected.
 pub(super) const GRACE: Duration = Duration::from_millis(250);
@@ -32,11 +34,15 @@ const READ_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a writer looks for the leader before it checks whether any node accepts it.
 const LEADER_SEARCH: Duration = Duration::from_secs(1);
 
+/// How long a client's first read waits for the name server, to learn which node is on its machine.
+const LOOKUPS_TIMEOUT: Duration = Duration::from_millis(50);
+
 /// Opens page sessions. Clones share leader discovery, the knowledge of failed nodes, the watermark, the fences and the
 /// keepalive thread.
 #[derive(Clone)]
 pub struct PageClient {
     health: Arc<Mutex<Health>>,
+    neighbour: Arc<Mutex<Neighbour>>,
     leader: Arc<Connector>,
     pub(super) keepalives: Arc<Keepalives>,
     watermark: Arc<Watermark>,
@@ -49,13 +55,15 @@ impl PageClient {
         PageClient {
             leader: Connector::new(config, Roster::given_by(store)),
             health: Arc::default(),
+            neighbour: Arc::default(),
             keepalives: Arc::default(),
             watermark: Arc::default(),
             conditions: Arc::default(),
         }
     }
 
-    /// Returns a session with the first node of the store, or with another member if that one fails.
+    /// Returns a session with the first node of the store, or with another member if that one fails. Linearizable reads prefer
+    /// the node on this machine, if the store has one.
     pub fn reader(&self, database: &str) -> PageSession {
         PageSession::new(self.clone(), database, false)
     }
@@ -63,6 +71,12 @@ impl PageClient {
     /// Returns a session with the leader.
     pub fn writer(&self, database: &str) -> PageSession {
         PageSession::new(self.clone(), database, true)
+    }
+
+    /// Returns whether the client's credentials allow writing to a database.
+    pub fn may_write(&self, database: &str) -> bool {
+        let right = crate::Right::Write(database.as_bytes());
+        (self.config().tls.as_ref()).is_none_or(|tls| tls.rights().allows(right))
     }
 
     /// Returns how far the sessions with local reads have seen.
@@ -100,18 +114,70 @@ impl PageClient {
         self.leader.watched(conn)
     }
 
-    /// Opens a page session on a new connection: with the leader for a writer, and otherwise with any node.
-    pub(super) fn open(
+    /// Opens a page session with the leader.
+    pub(super) fn open_writer(&self, database: &str, until: Instant) -> crate::Result<Conn> {
+        self.open_on(self.connect_to_leader(until)?, database, true)
+    }
+
+    /// Opens a page session with any node.
+    pub(super) fn open_reader(
         &self,
         database: &str,
-        is_writer: bool,
+        reads: Reads,
         until: Instant,
     ) -> crate::Result<Conn> {
-        if is_writer {
-            return self.open_on(self.connect_to_leader(until)?, database, true);
-        }
         self.probe_failed_nodes(database);
+        if let Some(address) = self.neighbour(reads) {
+            if let Some(conn) = self.open_on_neighbour(&address, database, until) {
+                return Ok(conn);
+            }
+            self.avoid_neighbour();
+        }
         self.open_on(self.connect_to_any(until)?, database, false)
+    }
+
+    fn open_on_neighbour(&self, address: &str, database: &str, until: Instant) -> Option<Conn> {
+        if self.config().names.is_unconfirmed(address) {
+            return None;
+        }
+        let (began, timeout) = (Instant::now(), self.health().timeout(address));
+        let conn = self.connect_to(address, timeout.min(time_left(until)));
+        let conn = conn.inspect_err(|error| self.record_failed_connection(address, began, error));
+        let conn = conn.ok()??;
+        // A spare that has never had the data lists no members.
+        let members = &conn.greeting.as_ref()?.members;
+        let is_spare = |it: &Member| it.address == address && it.role == Role::Spare;
+        if members.is_empty() || members.iter().any(is_spare) {
+            return None;
+        }
+        self.open_on(conn, database, false).ok()
+    }
+
+    /// Returns the node on this machine, if reads of this kind should ask it now.
+    pub(super) fn neighbour(&self, reads: Reads) -> Option<String> {
+        // Programs with local reads only see each other's writes while they all stay on one node.
+        if reads == Reads::Local {
+            return None;
+        }
+        let address = lock(&self.neighbour).address(|| self.find_neighbour());
+        address.filter(|it| !self.health().has_failed(it))
+    }
+
+    fn find_neighbour(&self) -> Option<String> {
+        // An embedded node comes first anyway, and a tunnel's addresses are those of its other end.
+        if self.roster().is_of_node() || self.config().tunnel.is_some() {
+            return None;
+        }
+        let given = self.roster().given().ok().filter(|it| it.len() > 1)?;
+        let (names, until) = (&self.config().names, deadline(LOOKUPS_TIMEOUT));
+        given.into_iter().map(|it| it.address).find(|address| {
+            let is_here = |all: Vec<_>| all.iter().all(is_on_this_machine);
+            address.starts_with('@') || names.known_by(address, until).is_some_and(is_here)
+        })
+    }
+
+    pub(super) fn avoid_neighbour(&self) {
+        lock(&self.neighbour).avoid();
     }
 
     pub(super) fn open_on(
@@ -210,10 +276,10 @@ impl PageClient {
         }
     }
 
-    /// Returns the first node of the store, unless this connection leads there.
-    pub(super) fn nearer_node(&self, conn: &Conn) -> Option<String> {
-        let first = self.roster().given().ok()?.into_iter().next()?;
-        Some(first.address).filter(|address| address != conn.address())
+    /// Returns the node that reads of this kind should use.
+    pub(super) fn nearest(&self, reads: Reads) -> Option<String> {
+        let first = || Some(self.roster().given().ok()?.into_iter().next()?.address);
+        self.neighbour(reads).or_else(first)
     }
 
     /// Returns whether a node serves readers again, and has that checked from time to time.
@@ -250,7 +316,7 @@ impl PageClient {
     }
 
     /// Checks in the background whether failed nodes serve readers again.
-    fn probe_failed_nodes(&self, database: &str) {
+    pub(super) fn probe_failed_nodes(&self, database: &str) {
         let due = self.health().take_due(Instant::now());
         for address in due {
             let (client, database) = (self.clone(), database.to_owned());
@@ -286,11 +352,17 @@ impl PageClient {
     fn connect_to_any(&self, until: Instant) -> crate::Result<Conn> {
         let mut addresses = self.roster().addresses()?;
         self.health().rank(&mut addresses);
-        // The last address of a name that is gone is likely to be silent.
-        addresses.sort_by_cached_key(|it| self.config().names.trouble(it).is_some());
+        // The last address of a name that is gone is likely to be silent, so it comes last.
+        let (names, has_choice) = (&self.config().names, addresses.len() > 1);
+        addresses.sort_by_cached_key(|it| names.trouble(it).is_some());
+        let mut queue = VecDeque::from_iter(addresses.into_iter().map(|it| (it, has_choice)));
         let mut last = Error::new(ErrorKind::Closed, "the node store is empty");
         let (mut refusal, mut stranger, mut has_timed_out) = (None, None, false);
-        for address in addresses {
+        while let Some((address, may_wait)) = queue.pop_front() {
+            if may_wait && names.is_unconfirmed(&address) {
+                queue.push_back((address, false));
+                continue;
+            }
             let (began, timeout) = (Instant::now(), self.health().timeout(&address));
             match self.connect_to(&address, timeout.min(time_left(until))) {
                 Ok(Some(conn)) => return Ok(conn),
@@ -300,20 +372,26 @@ impl PageClient {
                 }
                 Err(error) => last = error,
             }
-            self.record_failure(&address, true);
+            self.record_failed_connection(&address, began, &last);
             if last.is_tls() {
                 let error = Error::new(ErrorKind::Protocol, last.message());
                 refusal = Some(error.with_obstacle(last.obstacle()));
-            } else if last.kind() == ErrorKind::Timeout {
-                self.health()
-                    .record_timeout(&address, began, Instant::now());
-                if std::mem::replace(&mut has_timed_out, true) && Instant::now() >= until {
-                    break;
-                }
+            } else if last.kind() == ErrorKind::Timeout
+                && std::mem::replace(&mut has_timed_out, true)
+                && Instant::now() >= until
+            {
+                break;
             }
         }
         // Waiting for a failover cannot help if the nodes that are up reject the certificate.
         Err(refusal.or(stranger).unwrap_or(last))
+    }
+
+    fn record_failed_connection(&self, address: &str, began: Instant, error: &Error) {
+        self.record_failure(address, true);
+        if error.kind() == ErrorKind::Timeout && !error.is_tls() {
+            self.health().record_timeout(address, began, Instant::now());
+        }
     }
 
     pub(super) fn connect_to_leader(&self, until: Instant) -> crate::Result<Conn> {
