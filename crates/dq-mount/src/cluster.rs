@@ -230,6 +230,10 @@ impl Cluster {
         Ok(version)
     }
 
+    pub(crate) fn may_write(&self, name: &str) -> bool {
+        self.client.may_write(&format!("{}{name}", self.prefix))
+    }
+
     pub(crate) fn take_session(&self, name: &str) -> Session {
         let name = format!("{}{name}", self.prefix);
         let mut idle = lock(&self.idle);

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use dq_client::internals::pages::LockOwner;
 use dq_sqlite_vfs::{Error, NOT_COMMITTED, has_jdbc};
-use dq_wire::codes::{AUTH, FULL, is_busy};
+use dq_wire::codes::{FULL, is_busy};
 
 #[derive(Default)]
 pub(crate) struct Driver {
@@ -34,9 +34,8 @@ impl Driver {
     }
 
     pub(crate) fn note_failed_commit(&self, error: &Error) {
-        // A restart cures neither of these, and the program can still read.
-        let is_lost = !matches!(error.code, FULL | AUTH);
-        self.has_lost_commit.store(is_lost, Relaxed);
+        // A restart does not cure a full disk, and the program can still read.
+        self.has_lost_commit.store(error.code != FULL, Relaxed);
     }
 
     /// Returns whether a commit since the last call has failed in a way that ends the program.

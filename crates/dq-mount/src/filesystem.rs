@@ -16,6 +16,7 @@ use fuser::{
 };
 use nix::fcntl::{FallocateFlags, fallocate};
 
+use crate::access::Opener;
 use crate::blocking::{Blocking, Wait};
 use crate::connection::{DATABASE_HEADER_SIZE, Lock, PENDING, SHARED};
 use crate::handles::{Handles, Listings};
@@ -261,12 +262,18 @@ impl Filesystem for Requests {
         _: bool,
         reply: ReplyOpen,
     ) {
-        let (node, caller) = (self.tree.node(inode), request.pid());
+        let node = self.tree.node(inode);
+        let opener = Opener {
+            thread: request.pid(),
+            // Only a mount that maps ids lacks them.
+            uid: request.uid().unwrap_or(u32::MAX),
+            gid: request.gid().unwrap_or(u32::MAX),
+        };
         let (tree, handles) = (self.tree.clone(), self.handles.clone());
         self.blocking
             .run(request, wait_for(node), reply, move |reply| {
                 let opened = tree
-                    .open(node, flags, caller)
+                    .open(node, flags, opener)
                     .map(|it| handles.register(it, flags));
                 // The kernel will not release a handle that it has never received.
                 if !reply.send(opened)

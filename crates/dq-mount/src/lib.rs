@@ -14,14 +14,14 @@
 //! completes a commit returns once a quorum has stored it.
 //!
 //! The mount fails closed. It refuses writes and locking modes in which it could miss a commit, and refuses SQLite on
-//! files that are not replicated. If a commit fails, it ends the program, unless a disk is full or a right is missing
-//! and SQLite can report that.
+//! files that are not replicated. If a commit fails, it ends the program, unless a disk is full and SQLite can report that.
+//! A database that the credentials may not write is a read-only file.
 //!
 //! # Limits
 //!
 //! `docs/SQLITE-API.md` has the main ones. In addition:
 //!
-//! - A full disk, a missing right and a failed read stay ordinary errors. After those, a driver can miss the error of a statement with
+//! - A full disk and a failed read stay ordinary errors. After those, a driver can miss the error of a statement with
 //!   `RETURNING`, as on a file. JDBC loses track of its transaction after any error, so a program that uses it is ended instead of
 //!   storing that connection's next commit.
 //! - Without root, only the user who runs `exec` can enter the directory.
@@ -33,7 +33,9 @@
 //! - With `synchronous=OFF` and the journal mode MEMORY or OFF, switching to exclusive locking in the middle of a
 //!   transaction is noticed only at the close, and loses those commits.
 //! - An absent or empty file with a usual database extension looks like a link, and needs the cluster.
-//! - Databases belong to the owner of the directory. `chmod`, `cache=shared` and URI parameters for dq have no effect.
+//! - Databases belong to the owner of the directory. `chmod` and `chown` take effect on this machine, but give no access to anyone who
+//!   may not write to the directory. They are kept in the file `.dq-access` underneath the mount.
+//! - `cache=shared` and URI parameters for dq have no effect.
 //! - No file can be created beside a database's resolved path. A symbolic link of your own that leads out of the directory is
 //!   followed, and its target is not replicated.
 //! - The kernel caches closed views until it needs the memory. The mount does not invalidate their names, because that
@@ -43,6 +45,7 @@
 
 #![cfg(target_os = "linux")]
 
+mod access;
 mod archives;
 mod blocking;
 mod cluster;

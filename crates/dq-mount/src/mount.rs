@@ -28,7 +28,7 @@ pub const REQUIREMENTS: &str = "A mount needs access to /dev/fuse, and either ro
 pub struct Options {
     /// How to connect.
     pub config: dq_client::Config,
-    /// The addresses of some nodes. Reads go to the first that responds.
+    /// The addresses of some nodes. Reads go to the one on this machine, or to the first that responds.
     pub nodes: Vec<String>,
     /// Which version a read starts from.
     pub reads: Reads,
@@ -96,7 +96,8 @@ impl Mount {
             .list()
             .map_err(|error| explain(io::Error::other(error), ""))?;
         let notifier = Arc::default();
-        let tree = Tree::new(cluster.clone(), local, Arc::clone(&notifier));
+        let tree = Tree::new(cluster.clone(), local, Arc::clone(&notifier))
+            .map_err(|error| explain(error, ""))?;
 
         let advice = format!(". {REQUIREMENTS}. Without FUSE, use --preload");
         let mut session = Session::new(Requests::new(tree), directory, &config(crate::THREADS))

@@ -20,6 +20,7 @@ use dq_os::lock;
 use dq_sqlite_vfs::PAGE_SIZE;
 use fuser::{Errno, FileAttr, FileType, INodeNo, Notifier, Owner, SetAttr};
 
+use crate::access::{Access, Opener, RECORD};
 use crate::archives::{Archivers, COPIES, COPIES_NODE, is_copier};
 use crate::cluster::{Cluster, Database, Status, may_be_database};
 use crate::inode::{Node, Part, ViewId};
@@ -39,6 +40,7 @@ pub(crate) struct Tree {
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) kernel: Arc<OnceLock<Notifier>>,
     local: Mutex<Local>,
+    access: Mutex<Access>,
     views: Mutex<Views>,
     archivers: Mutex<Archivers>,
 }
@@ -100,14 +102,15 @@ impl Tree {
         cluster: Arc<Cluster>,
         local: Local,
         kernel: Arc<OnceLock<Notifier>>,
-    ) -> Tree {
-        Tree {
+    ) -> std::io::Result<Tree> {
+        Ok(Tree {
             cluster,
             kernel,
+            access: Mutex::new(Access::load(&local.root)?),
             local: Mutex::new(local),
             views: Mutex::default(),
             archivers: Mutex::default(),
-        }
+        })
     }
 
     pub(crate) fn local(&self) -> MutexGuard<'_, Local> {
@@ -176,6 +179,10 @@ impl Tree {
                 view.resolutions = view.resolutions.saturating_add(1);
             }
             return self.describe(id, Part::Directory, 0);
+        }
+        // The kernel looks a name up before it creates, replaces or deletes it.
+        if name == RECORD {
+            return Err(Errno::EPERM);
         }
         if name == COPIES && !self.cluster.existing().is_empty() {
             return self.describe(ViewId::top(0), Part::Directory, 0);
@@ -326,16 +333,17 @@ impl Tree {
         })
     }
 
-    /// A database has the directory's owner. Only those who may write to the directory have access, because it may have
-    /// been a private file in a readable directory.
     fn describe(&self, id: ViewId, part: Part, size: u64) -> Result<FileAttr> {
         let top = self.local().attributes(0)?;
-        let modified = self.cluster.get(id)?.status().modified;
-        let writers = top.perm & 0o022;
-        let (kind, perm) = match part {
-            Part::Link => (FileType::Symlink, 0o777),
-            Part::Directory => (FileType::Directory, top.perm & 0o777),
-            _ => (FileType::RegularFile, 0o600 | writers | writers << 1),
+        let database = self.cluster.get(id)?;
+        let modified = database.status().modified;
+        let (mode, uid, gid) = lock(&self.access).describe(&database.name, &top);
+        let (kind, perm, uid, gid) = match part {
+            Part::Link => (FileType::Symlink, 0o777, top.uid, top.gid),
+            Part::Directory => (FileType::Directory, top.perm & 0o777, top.uid, top.gid),
+            Part::Database => (FileType::RegularFile, mode, uid, gid),
+            // A reader has to write to its own WAL index.
+            _ => (FileType::RegularFile, mode | (mode & 0o444) >> 1, uid, gid),
         };
         Ok(FileAttr {
             ino: id.inode(part),
@@ -346,6 +354,8 @@ impl Tree {
             ctime: modified,
             kind,
             perm,
+            uid,
+            gid,
             nlink: 1,
             ..top
         })
@@ -369,25 +379,36 @@ impl Tree {
             (Node::Replicated(id, _), _, Some(size)) if size != self.attributes(node)?.size => {
                 return Err(self.cluster.refuse(&self.cluster.get(id)?.name, NOT_SQLITE));
             }
-            // The cluster stores no owners, modes or times, and programs give up if they cannot set them.
+            (Node::Replicated(id, Part::Database), ..) => {
+                let top = self.local().attributes(0)?;
+                lock(&self.access).change(&self.cluster.get(id)?.name, &top, changes)?;
+            }
+            // Programs give up if they cannot set owners, modes or times.
             _ => {}
         }
         self.attributes(node)
     }
 
-    pub(crate) fn open(&self, node: Node, flags: i32, caller: u32) -> Result<Handle> {
-        let id = match node {
+    pub(crate) fn open(&self, node: Node, flags: i32, opener: Opener) -> Result<Handle> {
+        let (id, part) = match node {
             Node::Local(number) => {
                 return Ok(Handle::Local(number, self.local().open(number, flags)?));
             }
-            Node::Replicated(id, Part::Database) => id,
-            Node::Replicated(id, part) => {
-                let view = self.connection(id).ok_or(Errno::ENOENT)?;
-                view.open(part);
-                return Ok(Handle::Connection(view, part));
-            }
+            Node::Replicated(id, part) => (id, part),
         };
-        let database = self.cluster.get(id)?;
+        let (database, top) = (self.cluster.get(id)?, self.local().attributes(0)?);
+        if !lock(&self.access).admits(&database.name, &top, opener) {
+            return Err(Errno::EACCES);
+        }
+        if part != Part::Database {
+            let view = self.connection(id).ok_or(Errno::ENOENT)?;
+            view.open(part);
+            return Ok(Handle::Connection(view, part));
+        }
+        // SQLite then opens it for reading, and refuses each write before that returns a row.
+        if flags & libc::O_ACCMODE != libc::O_RDONLY && !self.cluster.may_write(&database.name) {
+            return Err(Errno::EROFS);
+        }
         let mut views = lock(&self.views);
         // Another open was first. On this error, the kernel looks the name up again.
         let unopened = views.unopened.remove(&id).ok_or(Errno::ESTALE)?;
@@ -396,7 +417,7 @@ impl Tree {
         }
         drop(views);
         if unopened.place == Place::Copies {
-            lock(&self.archivers).note_open((caller, id.database));
+            lock(&self.archivers).note_open((opener.thread, id.database));
         }
         let mut source = MountSource::new(self.cluster.clone(), database.clone());
         let pinned = source
@@ -511,7 +532,12 @@ impl Tree {
                     lock(&database.status).is_created = true;
                     return Ok((
                         self.describe(id, Part::Database, 0)?,
-                        self.open(Node::Replicated(id, Part::Database), flags, 0)?,
+                        // The kernel has checked that the caller may write to the directory.
+                        self.open(
+                            Node::Replicated(id, Part::Database),
+                            flags,
+                            Opener::default(),
+                        )?,
                     ));
                 }
                 0
@@ -569,6 +595,7 @@ impl Tree {
         if let Node::Local(number) = node {
             entries.extend(self.local().list(number)?);
         }
+        entries.retain(|it| node != Node::ROOT || it.0 != RECORD);
         entries.sort_by(|a, b| a.0.cmp(&b.0));
         entries.dedup_by(|a, b| a.0 == b.0);
         Ok(entries)
@@ -604,7 +631,7 @@ mod tests {
         )
         .unwrap();
         lock(&cluster.add("app").unwrap().status).is_stored = true;
-        Tree::new(cluster, Local::new(directory).unwrap(), Arc::default())
+        Tree::new(cluster, Local::new(directory).unwrap(), Arc::default()).unwrap()
     }
 
     #[test]
@@ -629,7 +656,13 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let tree = tree(directory.path());
         let id = tree.new_view(ViewId::top(0), Place::BehindLink).unwrap();
-        let open = || tree.open(Node::Replicated(id, Part::Database), libc::O_NOFOLLOW, 0);
+        let open = || {
+            tree.open(
+                Node::Replicated(id, Part::Database),
+                libc::O_NOFOLLOW,
+                Opener::default(),
+            )
+        };
         assert!(matches!(open(), Ok(Handle::Connection(..))));
         assert!(matches!(open(), Err(Errno::ESTALE)));
 

@@ -125,3 +125,36 @@ fn root_leaves_stubs_and_directories_to_the_programs_user() {
     assert!(!unprepared.exists());
     sh(&server, &["--single=other", "--mount"], &unprepared, WRITE).succeeds();
 }
+
+#[test]
+fn chmod_and_chown_only_narrow_access_and_outlast_a_restart() {
+    needs!("sqlite3", "setpriv");
+    let (machine, server) = (or_return!(Machine::new()), testutil::single(&[]));
+    if chown(machine.mounted(), Some(0), Some(2000)).is_err() {
+        return skip("other users take root");
+    }
+    testutil::pool([&server], "my-a.db").run("CREATE TABLE t AS SELECT 1");
+    // Users 2001 and 2002 are in the directory's group, and 3001 is not.
+    let readers = r#"for user in 2001:2000 2002:2000 3001:3000; do
+        setpriv --reuid ${user%:*} --regid 9 --groups ${user#*:} sqlite3 a.db 'SELECT * FROM t' 2>/dev/null || echo 0
+    done | tr -d '\n'"#;
+    for (change, expected) in [
+        ("chmod 755 ..; chmod 775 .", "660 0 110"),
+        ("chmod 600 a.db", "600 0 000"),
+        ("true", "600 0 000"),
+        ("chmod 644 a.db", "640 0 110"),
+        ("chmod 600 a.db; chown 2001 a.db", "600 2001 100"),
+        ("chmod 666 a.db; chown 3001:3000 a.db", "660 3001 000"),
+        (
+            "! rm .dq-access; ! mv .dq-access x; ! ls -a | grep access",
+            "660 3001 000",
+        ),
+    ] {
+        let script = format!("{change}; echo $(stat -Lc '%a %u' a.db) $({readers})");
+        let (_, output, errors) = machine
+            .exec(server.address())
+            .args(["sh", "-c", &script])
+            .streams();
+        assert_eq!(output.trim(), expected, "{change}: {errors}");
+    }
+}
