@@ -40,7 +40,10 @@ pub(crate) fn run(holder: &Holder, should_stop: &dyn Fn() -> bool) -> Result<()>
             }
         }
         import
-            .set_attributes(parent, &metadata)
+            .set_attributes(
+                parent,
+                Attributes::like(&directory.bare(&relative), &metadata),
+            )
             .map_err(explain(top))?;
     }
     // The note must not be written while the cluster still has the state from before the import.
@@ -92,10 +95,11 @@ impl Import<'_> {
         } else {
             PathBuf::new()
         };
+        let attributes = Attributes::like(path, &metadata);
         let ino = self.call(|files| {
             files.create(
                 place,
-                Attributes::like(&metadata).mode,
+                attributes.mode,
                 (0, 0),
                 target.as_os_str().as_bytes(),
             )
@@ -106,7 +110,7 @@ impl Import<'_> {
         if !metadata.is_dir() && metadata.nlink() > 1 {
             self.linked.insert(original, ino);
         }
-        self.set_attributes(ino, &metadata)?;
+        self.set_attributes(ino, attributes)?;
         Ok((ino, metadata))
     }
 
@@ -118,12 +122,12 @@ impl Import<'_> {
         Ok(())
     }
 
-    fn set_attributes(&self, ino: u64, metadata: &Metadata) -> io::Result<()> {
+    fn set_attributes(&self, ino: u64, attributes: Attributes) -> io::Result<()> {
         self.call(|files| {
             files.update(ino, |it| {
                 *it = Attributes {
                     size: it.size,
-                    ..Attributes::like(metadata)
+                    ..attributes
                 }
             })
         })

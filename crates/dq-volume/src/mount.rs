@@ -186,7 +186,7 @@ fn cover(
         bare.push(name);
         let (place, parent) = ((ino, name.as_bytes()), files.node(ino)?.attributes);
         let existing = bare.symlink_metadata().ok().filter(|it| it.is_dir());
-        let model = existing.map_or(parent, |it| Attributes::like(&it));
+        let model = existing.map_or(parent, |it| Attributes::like(&bare, &it));
         let explain = Error::at("create", &path);
         ino = match files.find(place).map_err(&explain)? {
             Some(ino) => ino,

@@ -1,7 +1,7 @@
 //! Takes the write permission off the directories underneath the mount, so that a job fails while the volume is down.
 //!
 //! A sealed directory also has the sticky bit, which tells it from one that its owner has made read-only. Root is not
-//! stopped by any of this.
+//! stopped by any of this. An extended attribute keeps the bits that the seal has changed.
 
 use std::fs::{self, File, Permissions};
 use std::io;
@@ -9,22 +9,28 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 
 use dq_mount::local::{options, path_of};
+use rustix::fs::{XattrFlags, getxattr, setxattr};
 
 const STICKY: u32 = 0o1000;
 const WRITERS: u32 = 0o222;
 const OWNER_WRITES: u32 = 0o200;
+const ATTRIBUTE: &str = "user.dq.mode";
 
 pub(crate) fn is_sealed(mode: u32) -> bool {
     mode & (libc::S_IFMT | STICKY | WRITERS) == libc::S_IFDIR | STICKY
 }
 
-/// Returns the mode that a file has without a seal. Only the owner gets the permission back.
-pub(crate) fn unsealed(mode: u32) -> u32 {
-    if is_sealed(mode) {
-        mode & !STICKY | OWNER_WRITES
-    } else {
-        mode
+/// Returns the mode that a file has without a seal. If the attribute is missing, only the owner gets the permission back.
+pub(crate) fn unsealed(path: &Path, mode: u32) -> u32 {
+    if !is_sealed(mode) {
+        return mode;
     }
+    let mut before = [0; 4];
+    let before = match getxattr(path, ATTRIBUTE, &mut before) {
+        Ok(4) => u32::from_be_bytes(before),
+        _ => OWNER_WRITES,
+    };
+    mode & !STICKY | before & (STICKY | WRITERS)
 }
 
 pub(crate) fn apply(directory: &Path) -> io::Result<()> {
@@ -33,6 +39,13 @@ pub(crate) fn apply(directory: &Path) -> io::Result<()> {
     if mode & WRITERS == 0 {
         return Ok(());
     }
+    // Not every file system has extended attributes.
+    let _ = setxattr(
+        path_of(&directory),
+        ATTRIBUTE,
+        &mode.to_be_bytes(),
+        XattrFlags::empty(),
+    );
     set_mode(&directory, mode & !WRITERS | STICKY)
 }
 
@@ -46,7 +59,7 @@ pub(crate) fn remove(directory: &Path) -> io::Result<()> {
     if !is_sealed(mode) {
         return Ok(());
     }
-    set_mode(&directory, unsealed(mode))?;
+    set_mode(&directory, unsealed(&path_of(&directory), mode))?;
     fs::read_dir(path_of(&directory))?.try_for_each(|entry| remove(&entry?.path()))
 }
 
@@ -55,8 +68,8 @@ pub(crate) fn lifted<T>(directory: &Path, change: impl FnOnce() -> T) -> T {
     let sealed = open(directory).ok().and_then(|directory| {
         let mode = directory.metadata().ok()?.mode();
         // If this fails, so does the change, with a better message.
-        (is_sealed(mode) && set_mode(&directory, unsealed(mode)).is_ok())
-            .then_some((directory, mode))
+        let open = unsealed(&path_of(&directory), mode) | OWNER_WRITES;
+        (is_sealed(mode) && set_mode(&directory, open).is_ok()).then_some((directory, mode))
     });
     let result = change();
     if let Some((directory, mode)) = sealed {
@@ -73,4 +86,30 @@ fn open(directory: &Path) -> io::Result<File> {
 
 fn set_mode(directory: &File, mode: u32) -> io::Result<()> {
     fs::set_permissions(path_of(directory), Permissions::from_mode(mode))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn seal_gives_back_the_mode_that_it_took() {
+        let directory = tempfile::tempdir().unwrap();
+        let (path, mode) = (directory.path(), || {
+            directory.path().metadata().unwrap().mode()
+        });
+        if setxattr(path, "user.test", b"", XattrFlags::empty()).is_err() {
+            return println!("SKIPPED: the temporary directory has no extended attributes");
+        }
+        for before in [0o2775, 0o1777, 0o700] {
+            fs::set_permissions(path, Permissions::from_mode(before)).unwrap();
+            apply(path).unwrap();
+            lifted(path, || assert_eq!(mode() & 0o7777, before));
+            apply(path).unwrap();
+            assert!(is_sealed(mode()));
+            assert_eq!(unsealed(path, mode()) & 0o7777, before);
+            remove(path).unwrap();
+            assert_eq!(mode() & 0o7777, before);
+        }
+    }
 }

@@ -93,7 +93,8 @@ impl Standby {
                     && snapshot::identity(&mut *session)?.is_none()
                 {
                     self.check_files(Head::default())?;
-                    let root = Attributes::like(&self.directory.bare("").metadata()?);
+                    let top = self.directory.bare("");
+                    let root = Attributes::like(&top, &top.metadata()?);
                     let has_files = !self.directory.strange_files()?.is_empty();
                     store::create(&self.options.pool, &root, has_files)?;
                 }

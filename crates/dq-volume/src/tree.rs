@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::fs::Metadata;
 use std::io;
 use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use libc::{S_IFDIR, S_IFMT};
@@ -41,9 +42,9 @@ pub(crate) struct Attributes {
 
 impl Attributes {
     /// Returns those of an empty file that is otherwise like a real one.
-    pub(crate) fn like(metadata: &Metadata) -> Attributes {
+    pub(crate) fn like(path: &Path, metadata: &Metadata) -> Attributes {
         Attributes {
-            mode: crate::seal::unsealed(metadata.mode()),
+            mode: crate::seal::unsealed(path, metadata.mode()),
             uid: metadata.uid(),
             gid: metadata.gid(),
             size: 0,
