@@ -2,6 +2,7 @@
 //!
 //! The library refuses such writes in the processes that have it. Here, only the files are to be seen, and a new one may
 //! also be an upload or a backup. So a file counts if it changes as by a commit, or if the program shows no use of dq.
+//! Another job may keep its own database in a subdirectory, so a file there counts only if the program was seen to hold it.
 
 use std::collections::{HashMap, VecDeque};
 use std::fs::{self, File};
@@ -39,6 +40,9 @@ struct Seen {
     has_changed: bool,
     /// Whether its directory has changed with it, which suggests a commit.
     has_commits: bool,
+    /// Whether a process of the program has had it open for writing when it changed.
+    was_held: bool,
+    is_reported: bool,
 }
 
 struct Stamp {
@@ -71,6 +75,8 @@ impl Bypasses {
             is_new: false,
             has_changed: false,
             has_commits: false,
+            was_held: false,
+            is_reported: false,
         };
         let files = scan(directory, NESTED_MAX).map(|(path, stamp)| (path, seen(stamp)));
         Ok(Bypasses {
@@ -96,22 +102,25 @@ impl Bypasses {
                 path.metadata()
                     .is_ok_and(|it| holds_open(it.dev(), it.ino()))
             };
-            let is_logging = seen
-                .is_some_and(|it| stamp.wal.is_some() && stamp.wal != it.stamp.wal)
-                && (has_ended || is_open());
+            let has_logged =
+                seen.is_some_and(|it| stamp.wal.is_some() && stamp.wal != it.stamp.wal);
+            let is_logging = has_logged && (has_ended || is_open());
             let changes = seen.is_some_and(|it| stamp.has_changed_since(&it.stamp));
             let has_changed = changes || seen.is_some_and(|it| it.has_changed);
             let has_commits =
                 changes && stamp.may_have_had_journal || seen.is_some_and(|it| it.has_commits);
             let is_new = seen.map_or(stamp.modified >= self.start, |it| it.is_new);
             let is_at_top = path.parent() == Some(&self.directory);
+            let was_held = seen.is_some_and(|it| it.was_held)
+                || !is_at_top && (seen.is_none() && is_new || changes || has_logged) && is_open();
             // Killing a program takes more evidence than changing its exit status.
             let is_suspect = if has_ended {
                 has_commits || is_new && is_at_top || !is_used && (is_new || has_changed)
             } else {
                 !is_used && (has_commits || is_new && is_at_top && is_open())
             };
-            if is_logging || is_suspect {
+            let is_written = is_logging || is_suspect;
+            if is_written && (is_at_top || was_held) {
                 bail!(
                     "{} was written as an ordinary SQLite file, which is not replicated. --preload needs a program that \
                      links SQLite dynamically, keeps its environment, and has its databases directly in {}: use --mount \
@@ -120,7 +129,13 @@ impl Bypasses {
                     self.directory.display()
                 );
             }
-            if has_ended && is_new {
+            let was_reported = seen.is_some_and(|it| it.is_reported);
+            if is_written && !was_reported {
+                log::warn!(
+                    "{} was written as an ordinary SQLite file, which is not replicated. If it is the program's, use --volume",
+                    path.display()
+                );
+            } else if has_ended && is_new && !was_reported {
                 log::warn!("the new SQLite file {} is not replicated", path.display());
             }
             self.files.insert(
@@ -130,6 +145,8 @@ impl Bypasses {
                     is_new,
                     has_changed,
                     has_commits,
+                    was_held,
+                    is_reported: was_reported || is_written,
                 },
             );
         }

@@ -48,12 +48,15 @@ pub(super) fn candidates(
 /// Fails unless the cluster has data for the program. With the wrong directory, it would otherwise start empty.
 pub(super) fn check_is_done(exec: &Exec, directory: &Path, existing: &[String]) -> Result<()> {
     for name in existing.iter().filter(|name| !name.ends_with(".volume")) {
-        match restore::has_schema(&exec.target, format!("{}{name}", exec.prefix)) {
+        let database = format!("{}{name}", exec.prefix);
+        match restore::has_schema(&exec.target, &database) {
             Ok(false) => {}
             // The certificate may not be allowed to read it.
             Ok(true) | Err(_) => {
-                log::info!(
-                    "--import found no SQLite files, and takes the cluster's database {name:?} for an earlier import"
+                log::warn!(
+                    "--import found no SQLite files in {}, and takes the cluster's database {database:?} for an earlier import. \
+                     If that is another application's, check the directory",
+                    directory.display()
                 );
                 return Ok(());
             }

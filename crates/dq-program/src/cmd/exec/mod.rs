@@ -111,6 +111,7 @@ impl Exec {
 
     fn serve(&self) -> Result<u8> {
         let signals = Signals::handle()?;
+        self.name_ignored_settings();
         if let (Some(name), None, None) = (&self.single, &self.mount, &self.preload) {
             return extension::run_single(self, name, Guard::new(self.target.store())?, &signals);
         }
@@ -216,6 +217,34 @@ impl Exec {
         }
         drop(lease);
         status
+    }
+
+    /// They are no error, because the program may also load the extension, which reads them.
+    fn name_ignored_settings(&self) {
+        let (mode, ignored): (_, &[_]) = if self.mount.is_some() {
+            ("--mount", &["IMMEDIATE", "DIR", "PREFIX"])
+        } else if self.volume.database().is_some() {
+            (
+                "--volume",
+                &[
+                    "IMMEDIATE",
+                    "DIR",
+                    "PREFIX",
+                    "READS",
+                    "CACHE_MIB",
+                    "TIMEOUT_MS",
+                ],
+            )
+        } else if self.preload.is_some() {
+            ("--preload", &["DIR", "PREFIX"])
+        } else {
+            return;
+        };
+        for name in ignored.iter().map(|it| format!("DQ_SQLITE_{it}")) {
+            if environment::variable(&name).is_some() {
+                log::warn!("{name} has no effect with {mode}");
+            }
+        }
     }
 
     /// Returns the exit status if the program cannot run.

@@ -25,7 +25,7 @@ fn write(name: &str) -> String {
 
 #[test]
 #[ignore = "needs sqlite3 and FUSE"]
-fn program_that_has_bypassed_dq_does_not_succeed() {
+fn bypass_fails_the_program_unless_another_job_may_have_written() {
     needs!("sqlite3");
     let server = testutil::single(&[]);
     for (before, name) in [
@@ -42,7 +42,9 @@ fn program_that_has_bypassed_dq_does_not_succeed() {
     ] {
         let script = format!("{before}\n{}", write(name));
         let (status, text) = machine(&server).sh(&[], &script).ends();
-        assert_eq!(status, Some(125), "{script}: {text}");
+        // These processes are too brief to be seen, except by chance.
+        let may_succeed = name.starts_with("sub/") && status == Some(0);
+        assert!(status == Some(125) || may_succeed, "{script}: {text}");
         let file = name.split(' ').next().expect("a name");
         assert_contains!(text, &format!("db/{file} {MESSAGE}"));
     }
@@ -58,6 +60,7 @@ fn running_program_is_ended() {
         format!("while {}; do sleep 0.3; done", write("new")),
         "(echo 'CREATE TABLE t (n);'; cat) | LD_PRELOAD= sqlite3 db/new".to_owned(),
         format!("{USE_DQ}; {holds_wal}"),
+        "(echo 'INSERT INTO t VALUES (1);'; cat) | LD_PRELOAD= sqlite3 db/sub/plain".to_owned(),
     ] {
         let machine = machine(&server);
         let mut running = Running::start(machine.sh(&[], &format!("{script}; read end")));
@@ -96,6 +99,23 @@ fn database_of_another_process_does_not_end_the_program() {
         .expect("written");
     running.send("");
     running.expect("alive");
+}
+
+#[test]
+#[ignore = "needs sqlite3 and FUSE"]
+fn commit_of_another_job_in_a_subdirectory_only_causes_a_warning() {
+    needs!("sqlite3");
+    let server = testutil::single(&[]);
+    for before in ["true", USE_DQ] {
+        let machine = machine(&server);
+        let script = format!("{before}; echo ready; read _; sleep 3");
+        let mut running = Running::start(machine.sh(&[], &script));
+        running.expect("ready");
+        sqlite3(&machine.path("sub/plain"), "INSERT INTO t VALUES (1)");
+        running.send("");
+        running.expect(MESSAGE);
+        assert_eq!(running.status(), Some(0));
+    }
 }
 
 #[test]

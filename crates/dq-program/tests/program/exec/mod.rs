@@ -290,6 +290,12 @@ fn missing_rights_stop_exec() {
         reader.refuses(&[], "--write a`");
         let mut read = reader.sh(&["--allow-read-only"], "sqlite3 db/a 'SELECT * FROM t'");
         assert_eq!(read.succeeds(), "7\n");
+        let insert = "sqlite3 db/a 'PRAGMA journal_mode = WAL; INSERT INTO t VALUES (6) RETURNING 1000 + rowid'";
+        let (status, text) = reader.sh(&["--allow-read-only"], insert).ends();
+        assert!(status != Some(0) && !text.contains("1002"), "{text}");
+        if mode == "--mount" {
+            assert_contains!(text, "attempt to write a readonly database");
+        }
     });
 }
 
@@ -449,4 +455,19 @@ fn only_a_preloaded_program_gets_the_secret() {
             machine.options
         );
     }
+}
+
+#[test]
+#[ignore = "needs sqlite3 and FUSE"]
+fn ignored_setting_is_named() {
+    let server = testutil::single(&[]);
+    in_both_modes(|mode| {
+        let machine = Machine::new(mode, [&server]);
+        let (status, text) = machine
+            .sh(&[], "true")
+            .env("DQ_SQLITE_IMMEDIATE", "1")
+            .ends();
+        let is_named = text.contains("DQ_SQLITE_IMMEDIATE has no effect");
+        assert_eq!((status, is_named), (Some(0), mode == "--mount"), "{text}");
+    });
 }
