@@ -22,8 +22,6 @@ pub(crate) struct Databases {
 
 impl Provider for Databases {
     fn open(&self, database: &str, parameters: Parameters) -> Result<Box<dyn Source>, Error> {
-        #[cfg(target_os = "linux")]
-        dq_sqlite_vfs::usage::report();
         remote::Cluster.open(database, parameters)
     }
 

@@ -28,7 +28,7 @@
 //!
 //! | variable | meaning | default |
 //! |---|---|---|
-//! | `DQ_SERVER` | Comma-separated nodes. Reads go to the first that responds, or to another member. Writes go to the leader, which must be reachable at its advertised address. | required |
+//! | `DQ_SERVER` | Comma-separated nodes. Reads go to the one on this machine, to the first that responds, or to another member. Writes go to the leader, which must be reachable at its advertised address. | required |
 //! | `DQ_SECRET_FILE`, `DQ_SECRET` | The cluster's secret, or a file that was issued from it. | no TLS |
 //! | `DQ_TLS_CERT`, `DQ_TLS_KEY`, `DQ_TLS_CA` | The PEM files for mutual TLS: all or none. | no TLS |
 //! | `DQ_SQLITE_DIR` | The files directly in this directory are the replicated databases of the same names. All other paths are ordinary files. | none |

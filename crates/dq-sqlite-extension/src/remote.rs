@@ -13,6 +13,8 @@ pub(crate) struct Cluster;
 
 impl Provider for Cluster {
     fn open(&self, database: &str, parameters: Parameters) -> Result<Box<dyn Source>, Error> {
+        #[cfg(target_os = "linux")]
+        dq_sqlite_vfs::usage::report();
         Ok(Box::new(Remote {
             database: database.to_owned(),
             reads: parameters.reads.unwrap_or(settings::reads()?),

@@ -93,15 +93,18 @@ impl Names {
 
     /// Whether `path` is a URI with more in it than a name, which only SQLite could interpret.
     pub(crate) fn needs_uri_support(&self, path: &[u8]) -> bool {
-        let is_plain =
-            |rest: &[u8]| rest != b"file:" && !rest.iter().any(|byte| b"/%?#".contains(byte));
+        let is_plain = |rest: &[u8]| {
+            !matches!(rest, b"" | b"file:") && !rest.iter().any(|byte| b"/%?#".contains(byte))
+        };
         *self == Names::Uris && !path.strip_suffix(b"?vfs=dq").is_some_and(is_plain)
     }
 }
 
 /// The name in `file:NAME?vfs=dq`, which may have other parameters and a suffix such as `-wal`.
 fn name_in_uri(path: &[u8]) -> Option<&[u8]> {
-    let mut parts = path.strip_prefix(b"file:")?.splitn(2, |byte| *byte == b'?');
+    // drizzle-kit and Prisma remove the scheme.
+    let path = path.strip_prefix(b"file:").unwrap_or(path);
+    let mut parts = path.splitn(2, |byte| *byte == b'?');
     let name = parts.next()?;
     let mut parameters = parts.next()?.split(|byte| b"&-#".contains(byte));
     parameters.any(|it| it == b"vfs=dq").then_some(name)
