@@ -25,6 +25,7 @@ jobs:
         run: grep -qxF "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
       # The container's user does not own the checkout, and the files carry the commit's id and date.
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - run: apt-get update && apt-get install -y --no-install-recommends python3-pip
       - run: scripts/release
       - name: Run the tarball through a failover
         run: |

@@ -5,5 +5,5 @@ import globals from "globals";
 export default [
   js.configs.recommended,
   { languageOptions: { globals: globals.browser } },
-  { files: ["compat-tests/**"], languageOptions: { globals: globals.node } },
+  { files: ["compat-tests/**", "scripts/package/npm/**"], languageOptions: { globals: globals.node } },
 ];

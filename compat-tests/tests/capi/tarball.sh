@@ -11,9 +11,10 @@ PATH=$PWD/bin:/usr/bin:/bin
 
 for file in LICENSE-MIT LICENSE-APACHE LICENSE-THIRD-PARTY share/man/man1/dq-server.1.gz \
     share/bash-completion/completions/dq-server share/examples/dq-server.service share/examples/dq-volume@.service \
-    share/examples/dq-proxy.service share/examples/haproxy.cfg share/examples/keepalived.conf; do
+    share/examples/dq-mount@.service share/examples/dq-proxy.service share/examples/haproxy.cfg share/examples/keepalived.conf; do
     test -s "$file"
 done
+tar -tzf "$1"/dq-sqlite-*.tgz | grep -qx package/LICENSE-THIRD-PARTY
 test "$(readelf --sections bin/dq-server | grep -c symtab)" = 0
 
 "$2" dq-server

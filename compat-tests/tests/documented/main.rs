@@ -24,3 +24,4 @@ mod site;
 mod sqlite_api;
 mod steps;
 mod volumes;
+mod web;

@@ -5,7 +5,7 @@ use std::fs;
 
 use crate::commands::{commands, languages};
 use crate::pages::{
-    BACKUPS, CLIENTS, CONTAINERS, EMBEDDING, README, SECURITY, SQLITE_API, VOLUMES, manual,
+    BACKUPS, CLIENTS, CONTAINERS, EMBEDDING, README, SECURITY, SQLITE_API, VOLUMES, WEB, manual,
     repository,
 };
 use crate::{developing, installing, salvage};
@@ -54,7 +54,7 @@ pub(crate) fn first_steps() -> BTreeSet<String> {
 pub(crate) fn operating() -> BTreeSet<String> {
     // `scripts/test containers` fails unless it has run every block of its page.
     let pages = [
-        README, CLIENTS, SECURITY, BACKUPS, VOLUMES, SQLITE_API, CONTAINERS,
+        README, CLIENTS, SECURITY, BACKUPS, VOLUMES, SQLITE_API, CONTAINERS, WEB,
     ];
     &all()
         - &pages
@@ -92,7 +92,7 @@ fn the_manual_has_no_program_without_a_test() {
     // `migrations` runs the recipe for Alembic, and `scripts/test containers` the Dockerfile and the YAML.
     // dq-sqlite runs the README's program and the set-up of the guide to drivers, and finds the guide's middleware in the example.
     // `installing` builds the README's program with the dependencies in TOML.
-    // `backups` compares the block of its page with a doctest.
+    // `backups` compares the block of its page with a doctest, and `web` runs those of its own.
     assert_eq!(
         found,
         [
@@ -100,6 +100,9 @@ fn the_manual_has_no_program_without_a_test() {
             "go",
             "go",
             "js",
+            "js",
+            "js",
+            "python",
             "python",
             "python",
             "python",

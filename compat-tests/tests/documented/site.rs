@@ -23,6 +23,8 @@ pub(crate) struct Site {
     net: String,
     pub(crate) root: TempDir,
     nodes: BTreeMap<u8, Child>,
+    /// What every shell begins with.
+    exports: String,
 }
 
 impl Site {
@@ -33,6 +35,7 @@ impl Site {
             net: dq_blackbox::free_network().expect("a network"),
             root: tempfile::tempdir().expect("a directory"),
             nodes: BTreeMap::new(),
+            exports: String::new(),
         };
         assert!(site.documented.len() > 3, "{:?}", site.documented);
         for name in ["1", "2", "3", "4", "5", "backup", "mnt"] {
@@ -54,7 +57,7 @@ impl Site {
     }
 
     /// Returns a documented command as one for this machine, with what stands for the reader's own values replaced.
-    fn command(&self, machine: u8, command: &str, values: &[(&str, &str)]) -> String {
+    pub(crate) fn command(&self, machine: u8, command: &str, values: &[(&str, &str)]) -> String {
         assert!(
             self.documented.contains(command),
             "not documented: {command}"
@@ -68,13 +71,18 @@ impl Site {
         self.here(machine, &text)
     }
 
+    /// Sets a variable for all later commands, with `NAME=VALUE` as a shell reads it.
+    pub(crate) fn export(&mut self, setting: &str) {
+        self.exports += &format!("export {setting}; ");
+    }
+
     pub(crate) fn shell(&self, text: &str) -> Command {
         let program = Kind::Dq.program().expect("it is built");
         let programs = program.parent().unwrap_or(Path::new(".")).display();
         let path = std::env::var("PATH").unwrap_or_default();
         let mut command = Command::new("sh");
         command
-            .args(["-c", text])
+            .args(["-c", &format!("{}{text}", self.exports)])
             .current_dir(&self.root)
             .env("PATH", format!("{programs}:.:{path}"))
             .env("HOME", self.root.path())
@@ -136,15 +144,19 @@ impl Site {
         assert!(ended.success(), "{}", self.log(machine));
     }
 
-    /// Kills the node on a machine, and deletes its data.
-    pub(crate) fn lose(&mut self, machine: u8) {
+    pub(crate) fn kill(&mut self, machine: u8) {
         let mut node = self.nodes.remove(&machine).expect("it runs");
         node.kill().expect("it runs");
         node.wait().expect("it ends");
+    }
+
+    /// Kills the node on a machine, and deletes its data.
+    pub(crate) fn lose(&mut self, machine: u8) {
+        self.kill(machine);
         fs::remove_dir_all(self.here(machine, "/var/lib/dq")).expect("removed");
     }
 
-    fn log(&self, machine: u8) -> String {
+    pub(crate) fn log(&self, machine: u8) -> String {
         fs::read_to_string(self.root.path().join(format!("{machine}.log"))).unwrap_or_default()
     }
 

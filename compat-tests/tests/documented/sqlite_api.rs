@@ -39,6 +39,25 @@ fn the_shell_runs_on_the_mount_and_on_the_extension() {
     for command in [import, mount, migrate_mount, backup, preload, load, migrate] {
         run(&command);
     }
+    let unit = include_str!("../../../scripts/package/dq-mount@.service").replace("%i", "shop");
+    let line = |key| {
+        unit.lines()
+            .find_map(|it| it.strip_prefix(key))
+            .expect("it is there")
+    };
+    let tool = "sqlite3 /srv/shop-migrate/shop.db 'ALTER TABLE tag ADD colour'";
+    let script = format!(
+        "{}; {} PROGRAM='sqlite3 /srv/shop/shop.db .schema'; {}",
+        line("#   ExecStartPre=").replace("COMMAND", tool),
+        line("Environment="),
+        line("ExecStart=")
+    );
+    assert_contains!(
+        run(&script
+            .replace("/var/lib/", "/srv/")
+            .replace("/usr/bin/", "")),
+        "colour"
+    );
     assert_contains!(run("sqlite3 shop.db .tables"), "imported", "item", "tag");
     pool([&server], "blog-db.sqlite3").run("DELETE FROM post");
     pool([&server], "notes").run("DELETE FROM note; DELETE FROM tag");
