@@ -284,3 +284,35 @@ fn numbers_of_appends(mut stream: TcpStream, count: usize) -> io::Result<Option<
     }
     Ok(Some(numbers))
 }
+
+/// The record of a cap follows the configuration, where C dqlite ignores it.
+#[test]
+fn c_dqlite_follows_and_leads_beside_a_capped_node() {
+    use dq_blackbox::testutil::{leader_of, start, wait_for};
+
+    needs!(C);
+    let options = Options::default().latency_ms(20);
+    let mut servers = voters(&[DQ, C, DQ], &options);
+    let joins = ["--standby-only", "--join", servers[0].address()];
+    servers.push(start(DQ, options.clone().id(4).with(&joins)));
+    let knows_cap = |at: usize| {
+        let status = cluster(&servers).status_at(servers[at].address());
+        status.is_ok_and(|it| it.is_some_and(|it| it.report.capped == [4]))
+    };
+    wait_for(TIMEOUT, "the cap is recorded", || {
+        knows_cap(0) && knows_cap(2)
+    });
+    pool(&servers, "db").run_until_done("CREATE TABLE IF NOT EXISTS t AS SELECT 7");
+    servers[1].kill().expect("it is killed");
+    servers[1].start_again().expect("it starts");
+    wait_for(TIMEOUT, "C dqlite leads", || {
+        let _ = cluster(&servers).transfer(Some(2));
+        leader_of(&servers) == 1
+    });
+    assert_eq!(pool(&servers, "db").number("SELECT * FROM t"), 7);
+
+    retry(TIMEOUT, || {
+        cluster(&servers).assign(4, dq_client::Role::Voter)
+    });
+    dq_blackbox::testutil::wait_for_log(TIMEOUT, &servers[3], "a leader that knows no cap");
+}

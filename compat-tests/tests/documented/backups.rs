@@ -16,7 +16,7 @@ fn mistake_is_undone_and_lost_cluster_is_rebuilt() {
     let mut site = Site::new(commands(BACKUPS));
     site.expect("age-keygen -o backup.key", &[], &[]);
     start(&mut site, RUN, &[]);
-    let fill = "CREATE TABLE IF NOT EXISTS customer (id INTEGER PRIMARY KEY); REPLACE INTO customer VALUES (1), (2)";
+    let fill = "CREATE TABLE IF NOT EXISTS customer (id INTEGER PRIMARY KEY, email DEFAULT 40); REPLACE INTO customer (id) VALUES (1), (2)";
     site.aside(&format!("{APP} '{fill}'"), "");
     undo_a_mistake(&site);
     rebuild(&mut site);
@@ -69,6 +69,25 @@ fn undo_a_mistake(site: &Site) {
                 -c 'SELECT * FROM customer WHERE id = 2' | dq-server sql --server 10.0.0.1:9000 --database app";
     site.expect(pipe, &[], &[]);
     site.aside(&format!("{APP} 'SELECT id * 21 FROM customer'"), "42");
+    let mistake = "UPDATE customer SET email = 0; INSERT INTO customer VALUES (9, 7)";
+    site.aside(&format!("{APP} '{mistake}'"), "");
+    let attach = commands(BACKUPS)
+        .into_iter()
+        .find(|it| it.contains("ATTACH"));
+    if std::fs::File::options()
+        .write(true)
+        .open("/dev/fuse")
+        .is_ok()
+    {
+        site.expect(&attach.expect("it is there"), &[], &[]);
+        site.aside(
+            &format!("{APP} 'SELECT group_concat(email) FROM customer'"),
+            "40,7",
+        );
+    } else {
+        site.command(1, &attach.expect("it is there"), &[]);
+        dq_blackbox::servers::skip("undoing an UPDATE needs /dev/fuse");
+    }
     let example = "2026-12-29T14:03:06.512Z";
     let back = format!("{restore} {example} --database app --replace /mnt/backup");
     site.expect(&back, &[(example, &time)], &[]);
@@ -79,7 +98,10 @@ fn undo_a_mistake(site: &Site) {
 
 /// The new cluster encrypts its backups.
 fn rebuild(site: &mut Site) {
-    site.aside(&format!("{APP} 'REPLACE INTO customer VALUES (3)'"), "");
+    site.aside(
+        &format!("{APP} 'REPLACE INTO customer (id) VALUES (3)'"),
+        "",
+    );
     rehearse(site, 3);
     for machine in 1..=3 {
         site.lose(machine);
@@ -98,9 +120,15 @@ fn rebuild(site: &mut Site) {
 }
 
 fn decrypt(site: &Site) {
-    site.aside(&format!("{APP} 'REPLACE INTO customer VALUES (4)'"), "");
+    site.aside(
+        &format!("{APP} 'REPLACE INTO customer (id) VALUES (4)'"),
+        "",
+    );
     let time = rehearse(site, 4);
-    site.aside(&format!("{APP} 'REPLACE INTO customer VALUES (5)'"), "");
+    site.aside(
+        &format!("{APP} 'REPLACE INTO customer (id) VALUES (5)'"),
+        "",
+    );
     rehearse(site, 5);
     let restore = "dq-server restore --server 10.0.0.1:9000 --identity backup.key --at '10m ago' --database app --as before /mnt/backup";
     site.expect(

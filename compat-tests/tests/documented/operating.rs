@@ -129,12 +129,21 @@ fn members(site: &mut Site) {
     site.expect(replace, &[("OLD-ID", &old), ("NEW-ID", &site.id(4))], &[]);
     site.expect(STATUS, &[], &["the loss of 1 voter."]);
 
+    site.start(
+        5,
+        &(join.replace("10.0.0.4", "10.0.0.5") + " --standby-only"),
+        &[],
+    );
+    site.expect(STATUS, &[], &["capped at standby"]);
+
     site.start(3, PEERS, &[]);
     let again = site.id(3);
     assert_ne!(again, old, "an empty directory gets a new id");
     let remove = "dq-server member remove ID --server 10.0.0.1:9000";
     site.expect(remove, &[("ID", &again)], &[]);
     site.stop(3);
+    site.expect(remove, &[("ID", &site.id(5))], &[]);
+    site.stop(5);
 }
 
 fn http(site: &mut Site) {

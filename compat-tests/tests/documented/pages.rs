@@ -14,6 +14,7 @@ pub(crate) const SECURITY: &str = include_str!("../../../docs/SECURITY.md");
 pub(crate) const BACKUPS: &str = include_str!("../../../docs/BACKUPS.md");
 pub(crate) const RECOVERY: &str = include_str!("../../../docs/RECOVERY.md");
 pub(crate) const VOLUMES: &str = include_str!("../../../docs/VOLUMES.md");
+pub(crate) const OPERATING: &str = include_str!("../../../docs/OPERATING.md");
 pub(crate) const WEB: &str = include_str!("../../../docs/WEB.md");
 pub(crate) const README: &str = include_str!("../../../README.md");
 

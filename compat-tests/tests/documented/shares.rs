@@ -5,8 +5,8 @@ use std::fs;
 
 use crate::commands::{commands, languages};
 use crate::pages::{
-    BACKUPS, CLIENTS, CONTAINERS, EMBEDDING, README, SECURITY, SQLITE_API, VOLUMES, WEB, manual,
-    repository,
+    BACKUPS, CLIENTS, CONTAINERS, EMBEDDING, OPERATING, README, SECURITY, SQLITE_API, VOLUMES, WEB,
+    manual, repository,
 };
 use crate::{developing, installing, salvage};
 
@@ -54,12 +54,13 @@ pub(crate) fn first_steps() -> BTreeSet<String> {
 pub(crate) fn operating() -> BTreeSet<String> {
     // `scripts/test containers` fails unless it has run every block of its page.
     let pages = [
-        README, CLIENTS, SECURITY, BACKUPS, VOLUMES, SQLITE_API, CONTAINERS, WEB,
+        README, CLIENTS, SECURITY, BACKUPS, VOLUMES, SQLITE_API, CONTAINERS,
     ];
     &all()
         - &pages
             .into_iter()
             .flat_map(commands)
+            .chain(&commands(WEB) - &commands(OPERATING))
             .chain(listed())
             .chain(salvage::share())
             .collect()
@@ -102,6 +103,7 @@ fn the_manual_has_no_program_without_a_test() {
             "js",
             "js",
             "js",
+            "python",
             "python",
             "python",
             "python",

@@ -21,7 +21,7 @@ use crate::site::{PEERS, Site};
 const DJANGO: [&str; 3] = [
     "pip install ./dq_sqlite-*.whl",
     "dq-server exec --single migrate -- python manage.py migrate",
-    "gunicorn shop.wsgi --bind 10.0.0.1:8000 --workers 2",
+    "gunicorn shop.wsgi -b 10.0.0.1:8000 -w 2",
 ];
 const DRIZZLE: [&str; 3] = [
     "npm install ./dq-sqlite-*.tgz",
@@ -47,17 +47,14 @@ fn django_migrates_once_and_survives_a_failover() {
     fs::write(settings, generated + own + program(WEB, "python")).expect("written");
     deploy(&mut site, DJANGO);
 
-    let [plain, alchemy] = ["Python's `sqlite3`", "SQLAlchemy"].map(row);
-    let import = "import dq_sqlite, sqlite3; from sqlalchemy import create_engine";
+    let [register, open] = row("Python's `sqlite3`");
+    let (_, alchemy) = WEB.split_once("### SQLAlchemy").expect("it is there");
+    let query = format!(
+        "db = engine.connect(); print(db.exec_driver_sql('{PRICE}').one()); assert db.connection.in_transaction"
+    );
     let scripts = [
-        format!(
-            "{import}; {}; print({}.execute('{PRICE}').fetchone())",
-            plain[0], plain[1]
-        ),
-        format!(
-            "{import}; {}; print({}.connect().exec_driver_sql('{PRICE}').one())",
-            alchemy[0], alchemy[1]
-        ),
+        format!("import sqlite3; {register}; print({open}.execute('{PRICE}').fetchone())"),
+        program(alchemy, "python").to_owned() + &query,
     ];
     check_drivers(&site, "python", scripts);
     fs::write(

@@ -200,6 +200,23 @@ tests:
           - exp_labels: {job: dq, instance: c, severity: warning}
             exp_annotations: {summary: "Nothing is backed up while c leads, since it lacks --backup-to"}
 
+  - name: a forgotten transaction blocks the writers, and a capped replica needs no backup options
+    interval: 1m
+    input_series:
+      - {series: 'dq_writers_blocked_seconds{job="dq",instance="a"}', values: 0 25 0 15 75 0x15}
+      - {series: 'dq_backup_info{job="dq",instance="a"}', values: 1x20}
+      - {series: 'dq_info{job="dq",instance="far",id="4"}', values: 1x20}
+      - {series: 'dq_standby_only{job="dq",instance="far"}', values: 1x20}
+    alert_rule_test:
+      - {alertname: DqWritersBlocked, eval_time: 1m, exp_alerts: []}
+      - alertname: DqWritersBlocked
+        eval_time: 4m
+        exp_alerts:
+          - exp_labels: {job: dq, severity: critical}
+            exp_annotations: {summary: "An open transaction has blocked other writers for 1m 15s; see `dq-server statements`"}
+      - {alertname: DqWritersBlocked, eval_time: 5m, exp_alerts: []}
+      - {alertname: DqBackupOptionsMissing, eval_time: 15m, exp_alerts: []}
+
   - name: a volume loses its standbys one by one
     interval: 1m
     input_series:

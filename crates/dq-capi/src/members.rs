@@ -100,7 +100,7 @@ unsafe fn read_address(address: *const c_char) -> Result<String> {
 }
 
 fn check(servers: Vec<Server>) -> Result<Configuration> {
-    let configuration = Configuration { servers };
+    let configuration = Configuration::from(servers);
     check_members(&configuration).map_err(error)?;
     Ok(configuration)
 }

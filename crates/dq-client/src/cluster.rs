@@ -329,6 +329,7 @@ impl<'c> Cluster<'c> {
                         one.age = Duration::from_millis(n.cast_unsigned())
                     }
                     (b"sql", ValueRef::Text(text)) => one.sql = Some(lossy(text)),
+                    (b"flags", ValueRef::Integer(n)) => one.flags = n.cast_unsigned(),
                     _ => {}
                 }
             }

@@ -131,6 +131,8 @@ pub struct PageSession {
     client: PageClient,
     database: String,
     is_writer: bool,
+    /// The flags of OPEN that it shares with the other session of its SQLite connection.
+    pair: u64,
     reads: Reads,
     timeout: Duration,
     own_node: Option<Arc<dyn OwnNode>>,
@@ -167,6 +169,7 @@ impl PageSession {
             client,
             database: database.to_owned(),
             is_writer,
+            pair: 0,
             reads: Reads::default(),
             conn: None,
             watched: Weak::new(),
@@ -441,11 +444,13 @@ impl PageSession {
     fn connect(&mut self, until: Instant) -> crate::Result<()> {
         if self.conn.is_none() {
             self.conn = Some(if self.is_writer {
-                let conn = self.client.open_writer(&self.database, until)?;
+                let conn = self.client.open_writer(&self.database, self.pair, until)?;
                 self.watched = self.client.watched(&conn);
                 conn
             } else {
-                let conn = self.client.open_reader(&self.database, self.reads, until)?;
+                let conn = self
+                    .client
+                    .open_reader(&self.database, self.pair, self.reads, until)?;
                 let first = self.client.nearest(Reads::Local);
                 self.nearer_node = first.filter(|it| it != conn.address());
                 conn

@@ -91,4 +91,7 @@ pub struct ActiveStatement {
     pub age: Duration,
     /// The first 1,000 bytes of the SQL, or `None` if the connection is idle in a transaction.
     pub sql: Option<String>,
+    /// The flags with which a page session was opened, or 0.
+    #[doc(hidden)]
+    pub flags: u64,
 }

@@ -10,7 +10,7 @@
 //!
 //! let server = Server { id: 1, address: "10.0.0.1:9000".to_owned(), role: Role::Voter };
 //! let mut configuration = Vec::new();
-//! Configuration { servers: vec![server] }.encode(&mut configuration);
+//! Configuration::from(vec![server]).encode(&mut configuration);
 //! let bootstrap = LogEntry {
 //!     index: 1,
 //!     term: 1,

@@ -41,7 +41,7 @@ pub(crate) fn is_voter(configuration: &Configuration, id: u64) -> bool {
 pub(crate) fn sole_voter(id: u64, address: &str) -> Configuration {
     let (address, role) = (address.to_owned(), Role::Voter);
     let servers = vec![Server { id, address, role }];
-    Configuration { servers }
+    Configuration::from(servers)
 }
 
 /// The committed configuration and the uncommitted ones that follow it in the log.

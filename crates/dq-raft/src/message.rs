@@ -149,6 +149,8 @@ pub struct Features {
     pub no_vote: bool,
     /// It serves reads, and wants a lease for them.
     pub wants_lease: bool,
+    /// It must not become a voter.
+    pub capped: bool,
 }
 
 impl Features {
@@ -173,6 +175,7 @@ impl Features {
                 self.wants_lease,
                 raft_rpc::AppendEntriesResult::FEATURE_WANTS_LEASE,
             )
+            | bit(self.capped, raft_rpc::AppendEntriesResult::FEATURE_CAPPED)
     }
 
     fn from_bits(bits: u64) -> Features {
@@ -184,6 +187,7 @@ impl Features {
             failure_detector: bits & raft_rpc::AppendEntriesResult::FEATURE_FAILURE_DETECTOR != 0,
             no_vote: bits & raft_rpc::AppendEntriesResult::FEATURE_NO_VOTE != 0,
             wants_lease: bits & raft_rpc::AppendEntriesResult::FEATURE_WANTS_LEASE != 0,
+            capped: bits & raft_rpc::AppendEntriesResult::FEATURE_CAPPED != 0,
         }
     }
 }

@@ -255,7 +255,10 @@ impl<D: Disk> Loaded<D> {
         // A program that embeds the C library has crashed with its node, and sends nothing again.
         let expects_repeats = self.has_crashed && !settings.follows_c_dqlite;
         let has_snapshot_of_c = self.snapshot.as_ref().is_some_and(is_snapshot_of_c);
-        let driver = if settings.read_leases {
+        // Commits would wait for a capped node's lease.
+        let driver = if settings.is_capped {
+            self.driver.with_cap()
+        } else if settings.read_leases {
             self.driver.with_read_leases()
         } else {
             self.driver

@@ -104,6 +104,8 @@ pub struct Settings {
     pub failure_domain: u64,
     /// The weight that DESCRIBE reports until a client sets another.
     pub weight: u64,
+    /// The node is capped at standby.
+    pub is_capped: bool,
     /// The threshold for the slow statement log.
     pub slow_statement_ms: Option<u64>,
     /// The URL at which the host application serves HTTP, for STATUS.
@@ -198,6 +200,7 @@ impl Settings {
             follows_c_dqlite: false,
             read_leases: true,
             failure_domain: 0,
+            is_capped: false,
             weight: 0,
             slow_statement_ms: None,
             http_url: None,

@@ -141,6 +141,8 @@ pub(crate) struct StartArgs<'a> {
     pub(crate) plan: &'a Plan,
     pub(crate) options: CommandLine,
     pub(crate) page_deltas: bool,
+    pub(crate) is_capped: bool,
+    pub(crate) weight: u64,
     /// The identity for a cluster that has none, or `None` for a node of the C library.
     pub(crate) fresh: Option<ClusterId>,
     /// Addresses to probe in addition to the known members, or `None` to skip discovery.
@@ -164,7 +166,11 @@ impl StartArgs<'_> {
         settings.idle_transaction_timeout_ms = plan.idle_transaction_timeout_ms;
         settings.refresh_transactions = plan.refresh_transactions;
         settings.early_results = plan.early_results;
-        settings.roles = plan.roles.then(RoleTargets::default);
+        settings.roles = plan.roles.then(|| RoleTargets {
+            voters: plan.voters,
+            ..RoleTargets::default()
+        });
+        (settings.is_capped, settings.weight) = (self.is_capped, self.weight);
         settings.uncommitted_bytes_max = plan.limits.ahead;
         settings.client_memory_max = plan.limits.clients;
         settings.peer_memory_max = plan.limits.peers;

@@ -150,6 +150,12 @@ pub struct Plan {
     pub new_id_after_recovery: bool,
     /// A scenario that runs instead of the faults.
     pub departure: Option<Departure>,
+    /// How many nodes are capped at standby. They are the last ones.
+    pub capped: usize,
+    /// The nodes' weights, if they have any.
+    pub weights: Vec<u64>,
+    /// The number of voters that role management maintains.
+    pub voters: usize,
 }
 
 /// Bounds on the memory of nodes.
@@ -320,6 +326,9 @@ impl Plan {
             lost_questions,
             new_id_after_recovery: false,
             departure: None,
+            capped: 0,
+            weights: Vec::new(),
+            voters: 3,
         };
         let mut others = rng.aside(6);
         plan.choose_first_node(&mut others);
@@ -373,8 +382,20 @@ impl Plan {
     pub fn with_departure(rng: &mut Rng, departure: Departure) -> Plan {
         let has_timeout = departure != Departure::DeadHolderWithoutTimeout;
         let (nodes, c_nodes) = departure.nodes();
+        let (mut capped, mut weights) = (0, Vec::new());
+        if let Departure::BesideCapped(_) = departure {
+            capped = rng.between(1, 2) as usize;
+            weights.extend((0..nodes).map(|_| rng.between(0, 2)));
+        }
         Plan {
-            nodes,
+            nodes: nodes + capped,
+            capped,
+            weights,
+            voters: if capped > 0 && nodes == 5 {
+                *rng.pick(&[3, 5])
+            } else {
+                3
+            },
             c_nodes,
             roles: true,
             mode: *rng.pick(&[ReadMode::Quorum, ReadMode::Lease]),

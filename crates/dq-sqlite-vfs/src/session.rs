@@ -30,9 +30,10 @@ pub struct Session {
 impl Session {
     /// Creates a session, which connects lazily.
     pub fn new(client: &PageClient, database: &str, cache: &Arc<Cache>) -> Session {
+        let (reader, writer) = client.reader_and_writer(database);
         Session {
-            reader: client.reader(database),
-            writer: client.writer(database),
+            reader,
+            writer,
             is_pinned_by_writer: false,
             writer_misses: 0,
             latest: View::new(cache, database),

@@ -103,14 +103,27 @@ pub struct Server {
 pub struct Configuration {
     /// The members; ids and addresses are unique.
     pub servers: Vec<Server>,
+    /// The ids of the members that are capped at standby, as a leader last saw them. C dqlite and dq 0.11 ignore and drop these.
+    pub capped: BTreeSet<u64>,
+}
+
+impl From<Vec<Server>> for Configuration {
+    fn from(servers: Vec<Server>) -> Configuration {
+        Configuration {
+            servers,
+            capped: BTreeSet::new(),
+        }
+    }
 }
 
 impl Configuration {
     const VERSION: u8 = 1;
+    /// The word after the padding, if the ids of capped members follow.
+    const CAPPED: &[u8] = b"dq-caps\0";
     /// An ID, the NUL of an empty address, and a role.
     const SERVER_SIZE_MIN: usize = 8 + 1 + 1;
 
-    /// Decodes a configuration, ignoring any bytes after the last server.
+    /// Decodes a configuration, ignoring any bytes after the last server that are no list of capped members.
     ///
     /// # Errors
     /// It is truncated, or has an unknown version or role, an ID of 0, an address that is not UTF-8, or two servers
@@ -151,7 +164,12 @@ impl Configuration {
                 role,
             });
         }
-        Ok(Configuration { servers })
+        let rest = bytes.get(r.offset().next_multiple_of(WORD)..);
+        let list = rest.and_then(|it| it.strip_prefix(Configuration::CAPPED));
+        let (words, _) = list.unwrap_or_default().as_chunks();
+        let capped = words.iter().map(|word| u64::from_le_bytes(*word));
+        let capped = capped.filter(|id| ids.contains(id)).collect();
+        Ok(Configuration { servers, capped })
     }
 
     /// Appends the configuration, as a whole number of words.
@@ -167,6 +185,10 @@ impl Configuration {
         }
         let size = out.len() - start;
         put_zeros(out, size.next_multiple_of(WORD) - size);
+        if !self.capped.is_empty() {
+            out.extend_from_slice(Configuration::CAPPED);
+            self.capped.iter().for_each(|id| put_u64(out, *id));
+        }
     }
 
     /// Returns the member with the given id.
@@ -214,7 +236,7 @@ pub(crate) mod tests {
     }
 
     fn encoded(servers: &[(u64, &str, Role)]) -> Vec<u8> {
-        let servers = servers
+        let servers: Vec<_> = servers
             .iter()
             .map(|&(id, address, role)| Server {
                 id,
@@ -223,7 +245,7 @@ pub(crate) mod tests {
             })
             .collect();
         let mut out = Vec::new();
-        Configuration { servers }.encode(&mut out);
+        Configuration::from(servers).encode(&mut out);
         out
     }
 
@@ -239,6 +261,19 @@ pub(crate) mod tests {
         }
         assert_eq!(Role::from_wire(3), None);
         assert_eq!(Role::from_raft(3), None);
+    }
+
+    #[test]
+    fn capped_members_follow_what_c_dqlite_reads() {
+        let plain = encoded(&[(1, "a", Role::Voter), (2, "b", Role::Standby)]);
+        let (mut configuration, mut bytes) = (Configuration::decode(&plain).unwrap(), Vec::new());
+        configuration.capped.insert(2);
+        configuration.encode(&mut bytes);
+        assert_eq!(
+            bytes,
+            [&plain[..], b"dq-caps\0", &2u64.to_le_bytes()].concat()
+        );
+        assert_eq!(Configuration::decode(&bytes), Ok(configuration));
     }
 
     #[test]

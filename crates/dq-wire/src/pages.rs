@@ -18,6 +18,9 @@ pub const VFS_PAGES: &[u8] = b"dq pages";
 /// C dqlite 1.11.1 never responds to a request that it does not know.
 pub const PAGE_SESSION_ID: u32 = 113;
 
+/// The flags of OPEN above this bit are equal and random for the two sessions of one SQLite connection, or else 0.
+pub const PAIR_SHIFT: u32 = 32;
+
 /// The most pages that one READ returns.
 pub const READ_PAGES_MAX: u32 = 64;
 

@@ -211,6 +211,9 @@ impl AppendEntriesResult {
 
     /// Feature bit: the sender serves reads and wants a lease, so it may be sent [`ReadLease`].
     pub const FEATURE_WANTS_LEASE: u64 = 1 << 56;
+
+    /// Feature bit: the sender is capped at standby.
+    pub const FEATURE_CAPPED: u64 = 1 << 55;
 }
 
 /// From a candidate: a request for a vote.

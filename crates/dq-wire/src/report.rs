@@ -74,6 +74,9 @@ pub struct NodeReport {
     /// The node has found that its clock had stopped, and uses no lease.
     #[prost(bool, tag = "20")]
     pub has_clock_stopped: bool,
+    /// The ids of the members that are capped at standby, as far as the node knows. It is certain about itself.
+    #[prost(uint64, repeated, tag = "21")]
+    pub capped: Vec<u64>,
 }
 
 /// A client that blocks other writers. Its database is left out, because reports are passed on to users who may not see it.

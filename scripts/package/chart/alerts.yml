@@ -46,6 +46,10 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations: {summary: "Node {{ $labels.id }} is {{ $value }} log entries behind the leader"}
+      - alert: DqWritersBlocked
+        expr: max by (job) (dq_writers_blocked_seconds) > 30
+        labels: {severity: critical}
+        annotations: {summary: "An open transaction has blocked other writers for {{ $value | humanizeDuration }}; see `dq-server statements`"}
       - alert: DqDiskFull
         expr: dq_disk_full == 1
         labels: {severity: critical}
@@ -102,7 +106,7 @@ groups:
         labels: {severity: warning}
         annotations: {summary: "The nodes have different backup options or stores"}
       - alert: DqBackupOptionsMissing
-        expr: max by (job, instance) (dq_info unless on (job, instance) dq_backup_failures_total) and on (job) dq_backup_info
+        expr: max by (job, instance) (dq_info unless on (job, instance) (dq_backup_failures_total or dq_standby_only == 1)) and on (job) dq_backup_info
         for: 10m
         labels: {severity: warning}
         annotations: {summary: "Nothing is backed up while {{ $labels.instance }} leads, since it lacks --backup-to"}

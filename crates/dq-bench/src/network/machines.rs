@@ -1,4 +1,4 @@
-//! Three network namespaces with a chosen round-trip time between them.
+//! Network namespaces with a chosen round-trip time between them.
 
 use std::io;
 use std::net::UdpSocket;
@@ -22,8 +22,12 @@ pub(crate) struct Machines {
 
 impl Machines {
     pub(crate) fn new(round_trip_us: u32) -> io::Result<Machines> {
+        Machines::several(3, round_trip_us)
+    }
+
+    pub(crate) fn several(count: u8, round_trip_us: u32) -> io::Result<Machines> {
         keep_cpus_awake();
-        let created: io::Result<Vec<_>> = (0..3).map(Namespace::new).collect();
+        let created: io::Result<Vec<_>> = (0..count).map(Namespace::new).collect();
         let explain = |error| format!("network namespaces need root, TUN and `ip`: {error}");
         let created = created.map_err(explain).map_err(io::Error::other)?;
         let (namespaces, devices) = created.into_iter().unzip();

@@ -7,6 +7,7 @@ pub(crate) mod delay_check;
 mod drivers;
 pub(crate) mod machines;
 mod postgres;
+mod replica;
 mod shop;
 mod transfers;
 
@@ -29,7 +30,7 @@ pub(crate) struct Options {
         long,
         value_name = "NAME,NAME",
         value_delimiter = ',',
-        default_value = "transfers,drivers,postgres"
+        default_value = "transfers,drivers,postgres,replica"
     )]
     tables: Vec<Table>,
     /// Rounds, in each of which every client has a turn.
@@ -53,6 +54,7 @@ enum Table {
     Transfers,
     Drivers,
     Postgres,
+    Replica,
 }
 
 pub(crate) fn run(options: &Options) -> io::Result<()> {
@@ -66,6 +68,7 @@ fn measure(options: &Options, table: Table) -> io::Result<()> {
     let (name, text) = match table {
         Table::Transfers => ("transfers", transfers::measure(options)?),
         Table::Drivers => ("drivers", drivers::measure(options)?),
+        Table::Replica => ("replica", replica::measure(options)?),
         Table::Postgres => {
             let Some(programs) = postgres::Programs::find() else {
                 eprintln!(

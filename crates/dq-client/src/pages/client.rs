@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::{Duration, Instant};
 
 use dq_os::lock;
-use dq_wire::pages::{PAGE_SESSION_ID, PageRequest, PageResponse, VFS_PAGES};
+use dq_wire::pages::{PAGE_SESSION_ID, PAIR_SHIFT, PageRequest, PageResponse, VFS_PAGES};
 use dq_wire::{Request, Response, Role};
 
 use super::fences::Conditions;
@@ -73,6 +73,14 @@ impl PageClient {
         PageSession::new(self.clone(), database, true)
     }
 
+    /// Returns a reader and a writer for one SQLite connection, whose transaction an operator then sees only once.
+    pub fn reader_and_writer(&self, database: &str) -> (PageSession, PageSession) {
+        let (mut reader, mut writer) = (self.reader(database), self.writer(database));
+        let pair = dq_os::random() << PAIR_SHIFT;
+        (reader.pair, writer.pair) = (pair, pair);
+        (reader, writer)
+    }
+
     /// Returns whether the client's credentials allow writing to a database.
     pub fn may_write(&self, database: &str) -> bool {
         let right = crate::Right::Write(database.as_bytes());
@@ -115,28 +123,40 @@ impl PageClient {
     }
 
     /// Opens a page session with the leader.
-    pub(super) fn open_writer(&self, database: &str, until: Instant) -> crate::Result<Conn> {
-        self.open_on(self.connect_to_leader(until)?, database, true)
+    pub(super) fn open_writer(
+        &self,
+        database: &str,
+        pair: u64,
+        until: Instant,
+    ) -> crate::Result<Conn> {
+        self.open_on(self.connect_to_leader(until)?, database, pair, true)
     }
 
     /// Opens a page session with any node.
     pub(super) fn open_reader(
         &self,
         database: &str,
+        pair: u64,
         reads: Reads,
         until: Instant,
     ) -> crate::Result<Conn> {
         self.probe_failed_nodes(database);
         if let Some(address) = self.neighbour(reads) {
-            if let Some(conn) = self.open_on_neighbour(&address, database, until) {
+            if let Some(conn) = self.open_on_neighbour(&address, database, pair, until) {
                 return Ok(conn);
             }
             self.avoid_neighbour();
         }
-        self.open_on(self.connect_to_any(until)?, database, false)
+        self.open_on(self.connect_to_any(until)?, database, pair, false)
     }
 
-    fn open_on_neighbour(&self, address: &str, database: &str, until: Instant) -> Option<Conn> {
+    fn open_on_neighbour(
+        &self,
+        address: &str,
+        database: &str,
+        pair: u64,
+        until: Instant,
+    ) -> Option<Conn> {
         if self.config().names.is_unconfirmed(address) {
             return None;
         }
@@ -150,7 +170,7 @@ impl PageClient {
         if members.is_empty() || members.iter().any(is_spare) {
             return None;
         }
-        self.open_on(conn, database, false).ok()
+        self.open_on(conn, database, pair, false).ok()
     }
 
     /// Returns the node on this machine, if reads of this kind should ask it now.
@@ -184,11 +204,12 @@ impl PageClient {
         &self,
         mut conn: Conn,
         database: impl AsRef<[u8]>,
+        pair: u64,
         is_writer: bool,
     ) -> crate::Result<Conn> {
         let open = Request::Open {
             name: crate::value::without_nul(database.as_ref())?,
-            flags: u64::from(!is_writer),
+            flags: pair | u64::from(!is_writer),
             vfs: VFS_PAGES,
         };
         let is_supported = |reply: Reply<'_>| {
@@ -328,7 +349,7 @@ impl PageClient {
                 };
                 let pinned = (client.connect_to(&address, TIMEOUT_MAX))
                     .and_then(|conn| conn.ok_or_else(|| client.foreign(&address)))
-                    .and_then(|conn| client.open_on(conn, &database, false))
+                    .and_then(|conn| client.open_on(conn, &database, 0, false))
                     .and_then(|mut conn| conn.call_pages(&pin).map(drop));
                 if pinned.is_ok() {
                     client.health().record_success(&address);

@@ -115,7 +115,7 @@ impl Observer {
                     config.dial_timeout,
                     config.request_timeout,
                 )?;
-                sessions.insert(name.to_vec(), self.client.open_on(conn, name, false)?);
+                sessions.insert(name.to_vec(), self.client.open_on(conn, name, 0, false)?);
             }
         }
         let seen = Some(index);

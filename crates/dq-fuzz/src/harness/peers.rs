@@ -30,9 +30,7 @@ pub fn voters(ids: &[u64]) -> Configuration {
         address: id.to_string(),
         role: Role::Voter,
     };
-    Configuration {
-        servers: ids.iter().map(server).collect(),
-    }
+    Configuration::from(ids.iter().map(server).collect::<Vec<_>>())
 }
 
 /// Returns the handshake of a peer connection.

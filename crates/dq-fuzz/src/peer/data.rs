@@ -34,9 +34,7 @@ pub(crate) fn servers(roles: &[Role]) -> Configuration {
         address: id.to_string(),
         role: *role,
     };
-    Configuration {
-        servers: (1..).zip(roles).map(server).collect(),
-    }
+    Configuration::from((1..).zip(roles).map(server).collect::<Vec<_>>())
 }
 
 /// Returns an arbitrary configuration, usually with this node and two others.

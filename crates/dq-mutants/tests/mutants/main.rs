@@ -17,6 +17,7 @@ mod pages;
 mod proofs;
 mod receipts;
 mod recovery;
+mod roles;
 mod sessions;
 mod simulator;
 mod transactions;
@@ -180,6 +181,7 @@ fn each_mutant_can_be_made_and_has_a_case() {
         proofs::MUTANTS,
         receipts::MUTANTS,
         recovery::MUTANTS,
+        roles::MUTANTS,
         sessions::MUTANTS,
         simulator::MUTANTS,
         transactions::MUTANTS,

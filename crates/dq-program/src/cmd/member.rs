@@ -146,6 +146,9 @@ impl Member {
             return Some(not_a_member(id));
         };
         match self {
+            Member::Lead { .. } if report.is_capped(id) => Some(format!(
+                "node {id} is capped at standby, so it cannot lead: restart it without --standby-only first"
+            )),
             Member::Lead { .. } if member.role != Role::Voter => Some(format!(
                 "node {id} is a {}, and only a voter can lead: run `dq-server member role {id} voter` first",
                 member.role

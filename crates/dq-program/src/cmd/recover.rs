@@ -257,7 +257,7 @@ impl Recover {
                 members
             }
         };
-        let wanted = Configuration { servers };
+        let wanted = Configuration::from(servers);
         check_members(&wanted)?;
         Ok(wanted)
     }

@@ -1,5 +1,6 @@
 //! `dq-server statements`: lists what a cluster's clients are running or waiting for, and cancels statements.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::io::{self, Write};
 use std::str::FromStr;
@@ -7,6 +8,7 @@ use std::str::FromStr;
 use clap::{Args, Subcommand};
 use dq_client::internals::ActiveStatement;
 use dq_client::{Cluster, Member};
+use dq_wire::pages::PAIR_SHIFT;
 use serde::Serialize;
 
 use crate::connect::Target;
@@ -112,6 +114,11 @@ pub(crate) fn gather<'m>(
             Err(error) => silent.push(format!("node {id} at {address}: {error}")),
         }
     }
+    // A SQLite program reads and writes on two connections, whose flags differ only in the bit for read-only.
+    let flags = BTreeSet::from_iter(listed.iter().map(|(_, it)| it.flags));
+    listed.retain(|(_, it)| {
+        it.flags >> PAIR_SHIFT == 0 || it.flags & 1 == 0 || !flags.contains(&(it.flags ^ 1))
+    });
     listed.sort_by_key(|(_, statement)| std::cmp::Reverse(statement.age));
     (listed, silent)
 }

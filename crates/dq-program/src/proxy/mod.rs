@@ -91,7 +91,9 @@ impl Options {
         let tls = self.target.tls.config()?;
         let listener = self.bind()?;
         let address = listener.local_addr()?;
-        let config = tls.iter().cloned().fold(Config::new(), Config::tls);
+        // Like a node, it has to know the members' addresses when the name server is lost together with the leader.
+        let config = Config::new().names(dq_client::internals::Names::of_node());
+        let config = tls.iter().cloned().fold(config, Config::tls);
         let config = within(config, PATIENCE).dial_timeout(REQUEST_TIMEOUT);
         // A node on an abstract socket admits only its own user.
         let is_privileged =

@@ -58,11 +58,23 @@ impl<W: Write> Shell<'_, W> {
             ERROR if needs_table && !self.database_checked && !self.link.is_in_transaction() => {
                 self.database_checked = true;
                 let has_schema = load::has_schema(self.link.session().ok()?).ok()?;
-                let name = &self.database;
-                (!has_schema).then(|| format!("database {name:?} is empty or does not exist"))
+                (!has_schema).then(|| {
+                    let (name, similar) =
+                        (&self.database, self.similar_database().unwrap_or_default());
+                    format!("database {name:?} is empty or does not exist{similar}")
+                })
             }
             _ => None,
         }
+    }
+
+    /// Returns the end of a message that names the database which the user may have meant, unless this one exists.
+    pub(super) fn similar_database(&self) -> Option<String> {
+        let pool = (self.connect)(&self.database).ok()?;
+        let others = pool.cluster().databases().ok()?.into_iter();
+        let scored = others.map(|it| (strsim::jaro_winkler(&it.name, &self.database), it.name));
+        let (score, name) = scored.max_by(|one, other| one.0.total_cmp(&other.0))?;
+        (score > 0.8 && name != self.database).then(|| format!(", but there is {name:?}"))
     }
 }
 

@@ -71,9 +71,12 @@ pub(super) fn run(shell: &mut Shell<'_, impl Write>) -> io::Result<()> {
     let mut editor = Editor::with_config(config).map_err(io::Error::other)?;
     let names = shell.names();
     let empty = if names.as_ref().is_some_and(Vec::is_empty) {
-        ", which has no tables"
+        format!(
+            ", which has no tables{}",
+            shell.similar_database().unwrap_or_default()
+        )
     } else {
-        ""
+        String::new()
     };
     writeln!(
         shell.output.out,

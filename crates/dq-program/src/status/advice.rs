@@ -50,7 +50,8 @@ impl Report {
     /// Returns the member that should take over from the only voter, or else what to do.
     pub(crate) fn successor_of(&self, id: u64) -> Result<u64, String> {
         let others = self.members.iter().filter(|seen| seen.member.id != id);
-        let healthy = others.filter(|seen| !self.is_unhealthy(seen));
+        let healthy =
+            others.filter(|seen| !self.is_unhealthy(seen) && !self.is_capped(seen.member.id));
         let rank = |seen: &&MemberState| {
             let is_spare = seen.member.role == Role::Spare;
             (seen.runs_c_dqlite(), is_spare, self.lag(seen))
@@ -59,6 +60,9 @@ impl Report {
             Some(seen) => Ok(seen.member.id),
             None if self.members.len() == 1 => Err(format!(
                 "node {id} is the only member: add another node first, with `dq-server run --join`"
+            )),
+            None if self.counted().count() == 1 => Err(format!(
+                "node {id} is the only voter, and the others are capped at standby: restart one without --standby-only"
             )),
             None => Err(format!(
                 "node {id} is the only voter, and no other member can take over: {}",
@@ -71,10 +75,13 @@ impl Report {
     pub(crate) fn objection_to_role(&self, id: u64) -> Option<String> {
         let targets = &self.leader_status()?.report;
         let voters_wanted = match targets.voters_wanted? {
-            _ if self.members.len() < 3 => 1,
+            _ if self.counted().count() < 3 => 1,
             wanted => wanted,
         };
-        let usable = || self.responding().filter(|seen| seen.disk().is_none());
+        let usable = || {
+            self.counted()
+                .filter(|seen| seen.silence().or(seen.disk()).is_none())
+        };
         let others = |role| {
             usable()
                 .filter(|it| it.member.role == role && it.member.id != id)
@@ -244,6 +251,11 @@ impl Report {
                 seen.member.id
             )
         }));
+        if self.are_writers_blocked() {
+            steps.push(
+                "an open transaction is blocking other writers, so see the notes below".to_owned(),
+            );
+        }
         if has_leader && self.is_backup_overdue(std::time::SystemTime::now()) {
             steps.push(
                 "the backup is overdue, so see the notes below, or the leader's log".to_owned(),

@@ -18,8 +18,7 @@ impl Report {
     /// Returns the leader with its backup options, or another member if the leader makes no backups.
     fn backup_writer(&self) -> Option<(&MemberState, &BackupSettings)> {
         let writers = self
-            .members
-            .iter()
+            .counted()
             .filter_map(|seen| Some((seen, seen.backup_settings().filter(|it| it.is_on())?)));
         writers.min_by_key(|(seen, _)| !seen.leads())
     }
@@ -50,7 +49,7 @@ impl Report {
     /// Returns each member whose backups go to another store than the leader's, with that store's id.
     pub(crate) fn unshared_backups(&self) -> impl Iterator<Item = (String, &str)> {
         let leader = self.members.iter().find(|seen| seen.leads());
-        self.members.iter().filter_map(move |seen| {
+        self.counted().filter_map(move |seen| {
             let [own, current] = [seen, leader?].map(|it| it.backup_settings()?.store.as_deref());
             (own? != current?).then_some((name(seen), own?))
         })
@@ -62,7 +61,7 @@ impl Report {
             return Vec::new();
         };
         let mut notes = Vec::new();
-        for seen in self.members.iter().filter(|seen| seen.silence().is_none()) {
+        for seen in self.counted().filter(|seen| seen.silence().is_none()) {
             let mut note = |text: &str| notes.push(format!("{}: {text}", name(seen)));
             let own = match seen.backup_settings() {
                 Some(own) if own.is_on() => own,

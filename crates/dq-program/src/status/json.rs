@@ -23,6 +23,7 @@ struct MemberJson<'r> {
     id: u64,
     address: &'r str,
     role: String,
+    standby_only: bool,
     answers: bool,
     follows: Option<u64>,
     error: Option<&'r str>,
@@ -64,6 +65,7 @@ impl Report {
             id: seen.member.id,
             address: &seen.member.address,
             role: seen.member.role.to_string(),
+            standby_only: self.is_capped(seen.member.id),
             answers: seen.silence().is_none(),
             follows: match seen.state {
                 State::Responds(leader) => leader,

@@ -158,6 +158,20 @@ impl Report {
         members.find(|member| member.id == id)
     }
 
+    /// Returns whether a member is capped at standby, by its own word if it responds, and otherwise by the leader's or another's.
+    pub(crate) fn is_capped(&self, id: u64) -> bool {
+        let reporting = self.members.iter().filter(|seen| seen.node.is_some());
+        let witness = reporting.min_by_key(|seen| (seen.member.id != id, !seen.leads()));
+        (witness.and_then(|seen| seen.node.as_ref()))
+            .is_some_and(|it| it.report.capped.contains(&id))
+    }
+
+    /// Returns the members that count towards the targets for roles.
+    fn counted(&self) -> impl Iterator<Item = &MemberState> + Clone {
+        let counts = |it: &Member| it.role == Role::Voter || !self.is_capped(it.id);
+        self.members.iter().filter(move |seen| counts(&seen.member))
+    }
+
     /// Returns what the leader says about itself and the others.
     fn leader_status(&self) -> Option<&NodeStatus> {
         let leader = self.leader()?;
@@ -279,6 +293,7 @@ impl Report {
     pub(crate) fn exit_code(&self) -> u8 {
         let is_overdue = self.is_backup_overdue(SystemTime::now());
         let needs_attention = is_overdue
+            || self.are_writers_blocked()
             || self
                 .members
                 .iter()
@@ -286,7 +301,7 @@ impl Report {
         self.exit_code_of_members().max(needs_attention.into())
     }
 
-    /// Leaves out the backups and the credentials, which must not hold up a deployment or a restore.
+    /// Leaves out the backups, the credentials and blocked writers, which must not hold up a deployment or a restore.
     pub(crate) fn exit_code_of_members(&self) -> u8 {
         match self.leader() {
             None => 2,

@@ -21,6 +21,9 @@ const CERTIFICATE: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 /// A lag of this many entries is normal under load.
 const LAG_MAX: u64 = 1000;
 
+/// How long a transaction may keep other writers out. The packaged alert has the same limit.
+const BLOCKED_MAX: Duration = Duration::from_secs(30);
+
 /// Even an idle cluster extends its continuous backup once a minute.
 pub(super) const RESTORABLE_AGE_MAX: Duration = Duration::from_secs(120);
 
@@ -36,6 +39,7 @@ impl Report {
                 host.filter(|_| self.leader() == Some(seen.member.id))
                     .and_then(|host| self.failed_backup(host, now)),
                 self.long_lag(seen),
+                self.vote_despite_cap(seen),
                 self.unchecked_rights(seen),
                 leftover_deltas(seen),
                 stopped_clock(seen),
@@ -68,6 +72,21 @@ impl Report {
         (seen.node.as_ref()?.report.bootstraps_alone && self.members.len() > 1).then(|| {
             "it would start a second cluster if it lost its disk: restart it with all members in --peers".to_owned()
         })
+    }
+
+    fn vote_despite_cap(&self, seen: &MemberState) -> Option<String> {
+        (seen.member.role == Role::Voter && self.is_capped(seen.member.id)).then(|| {
+            "it is capped at standby, but keeps its vote, and may lead, until a member without the cap has taken it".to_owned()
+        })
+    }
+
+    /// Returns whether a client's transaction has kept other writers out for so long that they fail.
+    pub(super) fn are_writers_blocked(&self) -> bool {
+        let mut blockers = self
+            .leader_status()
+            .into_iter()
+            .flat_map(|it| &it.report.blockers);
+        blockers.any(|it| Duration::from_millis(it.ms) > BLOCKED_MAX)
     }
 
     /// Returns whether a client's transaction has kept other writers out for long.
@@ -204,8 +223,18 @@ impl Report {
     /// Reports that a spare will be promoted to standby once it has the data.
     pub(super) fn missing_standbys(&self) -> Option<String> {
         let wanted = self.leader_status()?.report.standbys_wanted?;
+        let is_capped_spare =
+            |it: &&MemberState| it.member.role == Role::Spare && self.is_capped(it.member.id);
+        if let Some(seen) = self.responding().find(is_capped_spare) {
+            return Some(format!(
+                "node {} is about to become a standby",
+                seen.member.id
+            ));
+        }
         let with_role = |role| {
-            let usable = self.responding().filter(|seen| seen.disk().is_none());
+            let usable = self
+                .counted()
+                .filter(|seen| seen.silence().or(seen.disk()).is_none());
             usable.filter(move |seen| seen.member.role == role)
         };
         let missing = (wanted as usize).saturating_sub(with_role(Role::Standby).count());
@@ -230,16 +259,16 @@ impl Report {
         let missing =
             (wanted as usize).checked_sub(self.members.iter().filter(is_voter).count())?;
         let ready = |seen: &&MemberState| !is_voter(seen) && seen.silence().is_none();
-        let next = self.members.iter().filter(ready).take(missing);
+        let next = self.counted().filter(ready).take(missing);
         let next: Vec<String> = next.map(|seen| seen.member.id.to_string()).collect();
         // Two voters survive no more failures than one.
-        if self.members.len() < 3 {
+        if self.counted().count() < 3 {
             return None;
         }
         match &next[..] {
             [] => None,
             // The leader chooses, by more than is known here.
-            _ if self.members.iter().filter(ready).count() > missing => Some(format!(
+            _ if self.counted().filter(ready).count() > missing => Some(format!(
                 "the leader is about to promote {missing} of the other members to voter"
             )),
             [one] => Some(format!("node {one} is about to become a voter")),

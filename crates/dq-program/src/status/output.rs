@@ -43,6 +43,9 @@ impl fmt::Display for Report {
                 State::Responds(None) => write!(f, "knows no leader")?,
                 State::Unreachable(why, _) => write!(f, "unreachable: {why}")?,
             }
+            if self.is_capped(*id) {
+                write!(f, "; capped at standby")?;
+            }
             if let Some(time) = self.silent_for(seen) {
                 write!(f, "; silent for {}", notes::rough(time))?;
             }

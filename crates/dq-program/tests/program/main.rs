@@ -53,6 +53,7 @@ mod recovery;
 mod restored;
 mod slow_links;
 mod sql;
+mod standby_only;
 mod statements;
 mod stops;
 mod synced;

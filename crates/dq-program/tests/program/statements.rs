@@ -192,3 +192,64 @@ fn cancelled_import_does_not_start_again() {
         "ended by an operator"
     );
 }
+
+#[test]
+fn blocked_writers_are_reported_and_a_programs_transaction_is_listed_once() {
+    let (server, http) = start_with(Options::default());
+    let pool = testutil::pool([&server], "app");
+    pool.run("CREATE TABLE t (a)");
+    let client = dq_client::internals::pages::PageClient::new(
+        testutil::patient(),
+        testutil::store([&server]),
+    );
+    let (mut reader, mut writer) = client.reader_and_writer("app");
+    let version = reader.pin(None).expect("it is pinned").version;
+    assert_eq!(
+        list(&server, &[]).matches("has a transaction open").count(),
+        1
+    );
+    writer.upgrade(version).expect("it gets the lock");
+    assert_eq!(ages_ms(&server).len(), 2);
+    assert_eq!(
+        list(&server, &[]).matches("has a transaction open").count(),
+        1
+    );
+
+    let status = |options: &[&str]| {
+        dq_server(["status", "--server", server.address()])
+            .args(options)
+            .ends()
+    };
+    let blocked = || {
+        let metrics = get(&http, "/metrics").body;
+        let value = metrics
+            .lines()
+            .find_map(|it| it.strip_prefix("dq_writers_blocked_seconds "));
+        value
+            .expect("it is there")
+            .parse::<f64>()
+            .expect("a number")
+    };
+    assert_eq!((status(&[]).0, blocked()), (Some(0), 0.0));
+    fails_with(
+        5,
+        pool.get()
+            .expect("a connection")
+            .execute("INSERT INTO t VALUES (1)", ()),
+    );
+    testutil::wait_for(TIMEOUT, "the limit", || blocked() > 30.0);
+    let (code, text) = status(&[]);
+    assert_eq!(
+        (code, status(&["--wait", "60"]).0),
+        (Some(1), Some(0)),
+        "{text}"
+    );
+    assert_contains!(
+        text,
+        "Needs attention: an open transaction is blocking other writers"
+    );
+
+    end(&server, &id_of(&server, ["has a transaction open", "app"])).succeeds();
+    pool.run("INSERT INTO t VALUES (1)");
+    assert_eq!((status(&[]).0, blocked()), (Some(0), 0.0));
+}

@@ -66,6 +66,8 @@ pub enum ChangeError {
     TransferFailed,
     /// The member list would be too large for a snapshot.
     TooLarge,
+    /// The server is capped at standby, so it may neither get a vote nor be made the leader.
+    Capped,
 }
 
 impl ChangeError {
@@ -92,6 +94,9 @@ impl ChangeError {
             ChangeError::NoConnection => "no connection to remote server available",
             ChangeError::NotFound => "Resource not found",
             ChangeError::TooLarge => "the list of members would exceed 1 MiB: remove some first",
+            ChangeError::Capped => {
+                "the node is capped at standby: restart it without --standby-only (NodeBuilder::standby_only) first"
+            }
             ChangeError::TransferFailed => "leadership transfer failed",
         }
     }
@@ -216,6 +221,9 @@ impl Driver {
         if server.role == role || (role != Role::Voter && self.is_last_voter(id)) {
             return Err(ChangeError::BadRole);
         }
+        if role == Role::Voter && self.is_capped(id) {
+            return Err(ChangeError::Capped);
+        }
         if role != Role::Voter || self.matched(id) == Some(self.last_index()) {
             return self.begin(self.with_role(id, role));
         }
@@ -280,6 +288,7 @@ impl Driver {
         }
         let mut configuration = self.configuration().clone();
         configuration.servers.retain(|server| server.id != id);
+        configuration.capped.remove(&id);
         self.begin(configuration)
     }
 
@@ -333,6 +342,11 @@ impl Driver {
         else {
             return false;
         };
+        // A spare says so only now that it gets entries.
+        if self.is_capped(catch_up.id) {
+            self.fail_change(ChangeError::Capped);
+            return true;
+        }
         let now = self.clock.now();
         let took = now.saturating_sub(catch_up.started);
         let matched = self.matched(catch_up.id).unwrap_or(0);
@@ -407,7 +421,7 @@ impl Driver {
         }
     }
 
-    fn may_change(&self) -> Result<(), ChangeError> {
+    pub(super) fn may_change(&self) -> Result<(), ChangeError> {
         if self.leadership.is_none() || self.transferring() {
             return Err(ChangeError::NotLeader);
         }
@@ -417,7 +431,10 @@ impl Driver {
         if busy { Err(ChangeError::Busy) } else { Ok(()) }
     }
 
-    fn begin(&mut self, configuration: Configuration) -> Result<ChangeToken, ChangeError> {
+    pub(super) fn begin(
+        &mut self,
+        configuration: Configuration,
+    ) -> Result<ChangeToken, ChangeError> {
         self.preempt();
         let token = self.take_token();
         let result = self.append_change(token, configuration);

@@ -375,7 +375,7 @@ impl Driver {
         let fit = others.filter_map(|id| {
             let features = self.peers.get(&id)?.features;
             let matched = self.matched(id)?;
-            let is_fit = self.can_store(id) && matched >= self.commit_index();
+            let is_fit = self.can_store(id) && matched >= self.commit_index() && !features.capped;
             is_fit.then_some((features.pieces, matched, id))
         });
         fit.max().map(|(.., id)| id)

@@ -37,6 +37,7 @@
 pub(crate) mod admission;
 pub(crate) mod availability;
 mod bounds;
+mod cap;
 mod change;
 mod deltas;
 mod disk;
@@ -243,6 +244,7 @@ pub struct Driver {
     read_index: read_index::ReadIndex,
     lease: lease::Lease,
     read_leases: read_lease::ReadLeases,
+    is_capped: bool,
     next_token: u64,
 
     pending: VecDeque<Pending>,

@@ -366,6 +366,7 @@ impl Driver {
                 failure_detector: self.detector.is_enabled,
                 no_vote: self.has_lost_log(),
                 wants_lease: self.wants_offer(),
+                capped: self.is_capped,
             };
         }
         let response = matches!(

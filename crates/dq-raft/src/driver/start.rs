@@ -101,6 +101,7 @@ impl Driver {
             read_index: read_index::ReadIndex::default(),
             lease: lease::Lease::default(),
             read_leases: Default::default(),
+            is_capped: false,
             next_token: 1,
             pending: VecDeque::new(),
             next_persist: 1,

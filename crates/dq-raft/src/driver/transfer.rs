@@ -48,13 +48,17 @@ impl Driver {
         }
         if id != 0 {
             let is_other_voter = id != self.options.id && is_voter(self.configuration(), id);
-            return is_other_voter.then_some(id).ok_or(ChangeError::BadId);
+            return match is_other_voter {
+                true if self.is_capped(id) => Err(ChangeError::Capped),
+                true => Ok(id),
+                false => Err(ChangeError::BadId),
+            };
         }
         let best = self.successors().first().copied();
         best.ok_or(ChangeError::NotFound)
     }
 
-    /// Returns the other voters, starting with the best one to lead next. Those that can store entries and vote come first, then
+    /// Returns the other voters that are not capped, starting with the best one to lead next. Those that can store entries and vote come first, then
     /// those that run dq, then the one heard from most recently, and then the most up to date.
     pub fn successors(&self) -> Vec<u64> {
         // A dq node that has just gone away, or is receiving a snapshot, would only make the transfer fail.
@@ -63,6 +67,7 @@ impl Driver {
         };
         let mut others =
             Vec::from_iter(voters(self.configuration()).filter(|id| *id != self.options.id));
+        others.retain(|id| !self.is_capped(*id));
         others.sort_by_key(|id| {
             (
                 self.can_store(*id) && self.unavailable(*id) != Some(Unavailable::NoVote),

@@ -31,8 +31,7 @@ pub fn members(servers: &[(u64, impl ToString, Role)]) -> Configuration {
         address: address.to_string(),
         role: *role,
     });
-    let servers = servers.collect();
-    Configuration { servers }
+    Configuration::from(Vec::from_iter(servers))
 }
 
 pub fn configuration(servers: &[(u64, Role)]) -> Configuration {

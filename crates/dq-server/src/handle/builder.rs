@@ -236,10 +236,18 @@ impl NodeBuilder {
         self
     }
 
-    /// Sets the initial weight, which clients can change later. It is reported to clients that place replicas, and they
-    /// prefer lighter nodes. The default is 0.
+    /// Sets the initial weight, which clients can change later. Within a failure domain, the lightest nodes vote, and a leader that
+    /// stops prefers a lighter successor. The default is 0.
     pub fn weight(mut self, weight: u64) -> NodeBuilder {
         self.settings.weight = weight;
+        self
+    }
+
+    /// Caps the node at standby, as for a replica in another region. It gets all data and serves reads, but it never gets a vote or
+    /// the lead, and no commit waits for it. It can only join an existing cluster. If it has a vote already, it keeps that until
+    /// another member has taken it. It is off by default.
+    pub fn standby_only(mut self, on: bool) -> NodeBuilder {
+        self.settings.is_capped = on;
         self
     }
 

@@ -127,6 +127,7 @@ impl NodeBuilder {
         self.admit_members(self.search.addresses().chain([&self.settings.address]));
         self.settings.first_members = self.search.peers.as_ref().map_or(0, Vec::len);
         self.search.founding = self.founding();
+        self.search.is_capped = self.settings.is_capped;
         let (address, unix_peers) = (socket.local_addr().clone(), self.unix_peers);
         self.settings.bootstraps_alone = self.bootstraps_alone(&address);
         let listen = |socket: BoundSocket| {
@@ -257,15 +258,11 @@ impl NodeBuilder {
         }
         // The host application may change its working directory later.
         self.dir = std::path::absolute(&self.dir).map_err(StartError::Io)?;
-        self.settings.id = match self.id {
-            Some(id) => id,
-            None => {
-                if std::mem::take(&mut self.bootstrap) {
-                    self.search.peers = Some(Vec::new());
-                }
-                load::id_in(&self.dir)?
-            }
-        };
+        // Discovery then decides about the bootstrap.
+        if (self.id.is_none() || self.settings.is_capped) && std::mem::take(&mut self.bootstrap) {
+            self.search.peers = Some(Vec::new());
+        }
+        self.settings.id = self.id.map_or_else(|| load::id_in(&self.dir), Ok)?;
         Ok(())
     }
 

@@ -64,6 +64,8 @@ pub(crate) struct Search {
     pub(crate) peers: Option<Vec<String>>,
     /// Rejoin after being removed.
     pub(crate) rejoin: bool,
+    /// The node is capped at standby.
+    pub(crate) is_capped: bool,
     /// The bootstrap state shared with [`Node::wait_ready`](crate::Node::wait_ready).
     pub(crate) founding: Bootstrap,
 }
@@ -168,6 +170,7 @@ pub(crate) fn start(
         node,
         claimant: None,
         inherited_role: None,
+        is_capped: search.is_capped,
         mailbox,
         searches,
         began: Instant::now(),
@@ -205,6 +208,7 @@ struct Joiner {
     claimant: Option<String>,
     /// The role of the member that this node has replaced, if the leader does not assign roles itself.
     inherited_role: Option<Role>,
+    is_capped: bool,
     probe: Probe,
     mailbox: Mailbox,
     /// The node is not a member yet.
@@ -301,6 +305,12 @@ impl Joiner {
         if self.peers.as_ref().is_some_and(|peers| peers.is_empty()) {
             thread::sleep(BOOTSTRAP_DELAY.saturating_sub(self.began.elapsed()));
         }
+        if self.is_capped {
+            let why = "a node with --standby-only (NodeBuilder::standby_only) cannot start a cluster: leave it out of --peers, and \
+                       start it with --join";
+            self.mailbox.send(Mail::Refused(why.to_owned()));
+            return Ok(true);
+        }
         self.bootstrap().map(|()| true)
     }
 
@@ -383,7 +393,10 @@ impl Joiner {
                 }
                 return Ok(true);
             }
-            Step::Add => cluster.add(*id, address, Role::Spare)?,
+            Step::Add => {
+                cluster.add(*id, address, Role::Spare)?;
+                self.take_inherited_role(&cluster, Role::Spare)?;
+            }
             Step::Replace { former } => {
                 log::info!("node {id}: replacing node {former}, which had the same address");
                 let leader = cluster.status_at(&cluster.leader()?.address)?;
@@ -417,7 +430,12 @@ impl Joiner {
     /// Asks the leader to promote this node from its `current` role to the inherited one. A future voter is a standby
     /// first, so that it keeps receiving data if the promotion times out, and `status --wait` waits for it.
     fn take_inherited_role(&self, cluster: &Cluster<'_>, current: Role) -> dq_client::Result<()> {
-        let steps: &[Role] = match (current, self.inherited_role) {
+        // A capped node gets the data under any leader, and in doing so tells it of the cap.
+        let wanted = self
+            .is_capped
+            .then_some(Role::Standby)
+            .or(self.inherited_role);
+        let steps: &[Role] = match (current, wanted) {
             (Role::Spare, Some(Role::Voter)) => &[Role::Standby, Role::Voter],
             (Role::Spare, Some(Role::Standby)) => &[Role::Standby],
             (Role::Standby, Some(Role::Voter)) => &[Role::Voter],

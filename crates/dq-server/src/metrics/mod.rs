@@ -199,6 +199,10 @@ pub struct Levels {
     pub sessions: usize,
     /// Writers waiting for the write lock or held back by backpressure.
     pub writers_waiting: usize,
+    /// How long one transaction has kept other writers out, in milliseconds. It is 0 below 10 s.
+    pub writers_blocked_ms: u64,
+    /// This node is capped at standby.
+    pub is_capped: bool,
     /// Responses waiting for their transaction to commit.
     pub commits_waiting: usize,
     /// Bytes of the log in memory.

@@ -61,6 +61,8 @@ impl Metrics {
         out.gauge("dq_info", "The node.").labelled(&labels, 1);
         out.gauge("dq_leading", "1 if this node leads and serves.")
             .is(u8::from(status.leading));
+        out.gauge("dq_standby_only", "1 if this node is capped at standby.")
+            .is(u8::from(self.levels.is_capped));
         out.gauge("dq_leader_id", "Id of the leader, 0 if none is known.")
             .is(leader);
         out.gauge("dq_term", "Current term.").is(status.term);
@@ -216,6 +218,11 @@ impl Metrics {
         ];
         out.gauge("dq_waiting", "Waiting work, by cause.")
             .by("for", causes);
+        out.gauge(
+            "dq_writers_blocked_seconds",
+            "How long one transaction has kept other writers out.",
+        )
+        .is(levels.writers_blocked_ms as f64 / 1000.0);
         let parts = [
             ("pages", self.page_memory as u64),
             ("old_pages", status.old_pages),

@@ -241,6 +241,7 @@ impl Replica {
         self.probe_lock_holders();
         self.expire_waiters(None);
         self.run_interrupt_checks();
+        self.record_caps();
         self.poll_if_due();
         self.diagnose_missing_leader();
     }
@@ -252,6 +253,7 @@ impl Replica {
         self.run_due();
         self.request_read_index();
         self.confirm_reads();
+        self.report_vote_despite_cap();
         self.purge_deltas_if_due();
         self.erase_if_due();
         self.check_next_database_of_c();

@@ -17,8 +17,8 @@ pub(crate) enum Shape {
     Churning,
     /// The cluster shrinks to one voter and grows again.
     Alone,
-    /// The leader assigns the roles.
-    Managed,
+    /// The leader assigns the roles, and this many nodes are capped at standby.
+    Managed { capped: usize },
 }
 
 /// Forms the cluster, changes its membership, restores it, and reads everything at the end.
@@ -152,7 +152,7 @@ async fn replace(client: &Client, shape: Shape) {
 async fn restore(client: &Client, shape: Shape) {
     let wanted = |position: usize| match shape {
         Shape::OneVoter if position > 0 => Some(Role::Standby),
-        Shape::Managed => None,
+        Shape::Managed { .. } => None,
         _ => Some(Role::Voter),
     };
     while client.ready().await {
@@ -192,7 +192,9 @@ async fn restore(client: &Client, shape: Shape) {
                     role: u64::from(wanted(position) == Some(Role::Standby)),
                 },
             }
-        } else if shape == Shape::Managed && ids.len() >= 3 && voters < 3 {
+        } else if matches!(shape, Shape::Managed { capped } if ids.len() - capped >= 3)
+            && voters < 3
+        {
             client.sleep(100 * MS).await;
             continue;
         } else {

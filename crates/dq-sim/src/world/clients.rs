@@ -38,7 +38,9 @@ impl World {
     pub(super) fn spawn_admin(&mut self) {
         let think = self.plan.think;
         let shape = if self.plan.roles {
-            Shape::Managed
+            Shape::Managed {
+                capped: self.plan.capped,
+            }
         } else if self.plan.alone {
             Shape::Alone
         } else if self.plan.churn {

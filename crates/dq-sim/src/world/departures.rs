@@ -40,12 +40,15 @@ pub enum Departure {
     MixedStandbys,
     /// The leader of three voters is restarted, and one of the others runs C dqlite.
     CVoter,
+    /// This many nodes with various weights are restarted and lost, beside one or two that are capped at standby.
+    BesideCapped(usize),
 }
 
 impl Departure {
     /// Returns the number of nodes, and the 1-based numbers of those that run C dqlite.
     pub(crate) fn nodes(self) -> (usize, Vec<usize>) {
         match self {
+            Departure::BesideCapped(uncapped) => (uncapped, Vec::new()),
             Departure::Pair => (2, Vec::new()),
             Departure::CVoter => (3, vec![3]),
             Departure::CStandby => (4, vec![4]),
@@ -69,6 +72,7 @@ impl World {
         match departure {
             Departure::RollingRestart | Departure::MixedStandbys => self.restart_in_turn(),
             Departure::Pair | Departure::CStandby | Departure::CVoter => self.restart_leaders(),
+            Departure::BesideCapped(_) => self.come_and_go(),
             Departure::TwoVoters => self.stop_two_voters(),
             Departure::CrashInHandover => self.crash_in_handover(),
             Departure::AllAtOnce => self.stop_all_at_once(),
@@ -164,6 +168,55 @@ impl World {
         Ok(())
     }
 
+    fn come_and_go(&mut self) -> Outcome {
+        for _ in 0..5 {
+            // Two or three at once can be a majority.
+            for _ in 0..*self.rng.pick(&[1, 1, 2, 3]) {
+                let node = self.rng.below(self.plan.nodes);
+                match *self
+                    .rng
+                    .pick(&[None, Some(Crash::Kill), Some(Crash::Power)])
+                {
+                    _ if !self.nodes[node].runs() => {}
+                    Some(kind) => self.take_away(node, kind),
+                    None => self.stop_after(0, node),
+                }
+            }
+            let away = self.rng.between(6 * SECOND, 15 * SECOND);
+            self.pass(away)?;
+            self.heal();
+            self.expect(
+                90 * SECOND,
+                "the lightest members vote",
+                World::has_lightest_voters,
+            )?;
+        }
+        self.pass(5 * SECOND)?;
+        self.expect(
+            90 * SECOND,
+            "the lightest members vote",
+            World::has_lightest_voters,
+        )?;
+        let (voters, end) = (self.with_role(Role::Voter), self.now + 15 * SECOND);
+        self.expect(16 * SECOND, "time passes", |it| {
+            it.now >= end || it.with_role(Role::Voter) != voters
+        })?;
+        (self.now >= end)
+            .then_some(())
+            .ok_or_else(|| format!("the votes of {voters:?} have moved again"))
+    }
+
+    fn has_lightest_voters(&self) -> bool {
+        let mut weights = self.plan.weights.clone();
+        weights.sort_unstable();
+        let of_voters = self
+            .with_role(Role::Voter)
+            .into_iter()
+            .map(|it| self.plan.weights[it]);
+        self.has_roles()
+            && of_voters.sum::<u64>() == weights[..self.voters_wanted()].iter().sum::<u64>()
+    }
+
     fn stop_two_voters(&mut self) -> Outcome {
         let mut voters = self.with_role(Role::Voter);
         voters.remove(self.rng.below(voters.len()));
@@ -254,7 +307,11 @@ impl World {
     }
 
     fn voters_wanted(&self) -> usize {
-        if self.plan.nodes < 3 { 1 } else { 3 }
+        if self.plan.nodes - self.plan.capped < 3 {
+            1
+        } else {
+            self.plan.voters
+        }
     }
 
     fn has_voters_without(&self, nodes: &[usize]) -> bool {
@@ -292,6 +349,15 @@ impl World {
             match event {
                 Event::Phase => self.after(10 * MS, Event::Phase),
                 event => self.handle(event),
+            }
+            let first_capped = self.plan.nodes - self.plan.capped;
+            if self.plan.capped > 0
+                && self
+                    .with_role(Role::Voter)
+                    .iter()
+                    .any(|it| *it >= first_capped)
+            {
+                return Err("a capped node has been given a vote".to_owned());
             }
             let answers = std::mem::take(&mut self.shared.borrow_mut().handovers);
             for (node, incarnation, answer) in answers {

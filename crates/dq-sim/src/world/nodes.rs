@@ -66,6 +66,8 @@ impl World {
             plan: &self.plan,
             options,
             page_deltas: self.rng.aside(fresh.0[1]).chance(self.plan.page_deltas),
+            is_capped: (self.plan.nodes - self.plan.capped..self.plan.nodes).contains(&node),
+            weight: self.plan.weights.get(node).copied().unwrap_or(0),
             fresh: (!is_c_library).then_some(fresh),
             asks: (slot.searches && !is_c_library).then_some(asks),
             may_begin,

@@ -335,6 +335,7 @@ impl World {
                     members: driver.configuration().clone(),
                     has_disk_trouble: driver.disk_trouble().is_some(),
                     has_no_vote: driver.has_lost_log(),
+                    weight: self.plan.weights.get(node).copied().unwrap_or(0),
                     ..node::ProbeResponse::default()
                 }
             }

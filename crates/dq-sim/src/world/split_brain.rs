@@ -165,9 +165,7 @@ impl World {
     fn only(&self, node: usize) -> Configuration {
         let Identity { id, address } = self.nodes[node].local_node.clone();
         let role = Role::Voter;
-        Configuration {
-            servers: vec![Server { id, address, role }],
-        }
+        Configuration::from(vec![Server { id, address, role }])
     }
 
     /// Like [`World::only`], at an address that no member has.

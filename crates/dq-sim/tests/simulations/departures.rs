@@ -70,3 +70,10 @@ fn standby_on_c_dqlite_gets_no_vote() {
 fn stopping_leader_prefers_a_dq_voter() {
     run(Departure::CVoter, 4);
 }
+
+#[test]
+fn capped_members_never_vote_and_the_lightest_do() {
+    for uncapped in 1..=5 {
+        run(Departure::BesideCapped(uncapped), 2);
+    }
+}

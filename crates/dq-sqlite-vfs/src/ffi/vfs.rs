@@ -168,7 +168,9 @@ impl Vfs {
                     !vfs.is_null() && CStr::from_ptr(vfs) == self.name.as_c_str()
                 };
             if asks_for_replication {
-                return refuse("the name of a replicated database has no slash");
+                return refuse(
+                    "the name of a replicated database has no slash. If a framework has turned it into a path, pass that a connection instead",
+                );
             }
             return Ok(false);
         };

@@ -108,9 +108,7 @@ mod tests {
         };
         SnapshotMetaFile {
             configuration_index: 1,
-            configuration: Configuration {
-                servers: vec![server],
-            },
+            configuration: Configuration::from(vec![server]),
         }
     }
 

@@ -209,9 +209,7 @@ fn configuration(servers: &[(u64, &str, Role)]) -> Configuration {
         address: address.to_owned(),
         role,
     };
-    Configuration {
-        servers: servers.iter().map(server).collect(),
-    }
+    Configuration::from(servers.iter().map(server).collect::<Vec<_>>())
 }
 
 fn encode_configuration(configuration: &Configuration) -> Vec<u8> {

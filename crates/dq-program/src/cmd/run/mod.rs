@@ -75,7 +75,7 @@ pub(crate) struct Run {
         value_name = "NUMBER"
     )]
     failure_domain: u64,
-    /// Among equally placed members, the one with the lowest weight is promoted first and demoted last.
+    /// Within a failure domain, the members with the lowest weight vote. A leader that stops prefers a lighter successor.
     #[arg(
         long,
         help_heading = "Cluster",
@@ -83,6 +83,9 @@ pub(crate) struct Run {
         value_name = "NUMBER"
     )]
     weight: u64,
+    /// Cap this node at standby, as for a replica in another region. It gets all data, but never a vote or the lead.
+    #[arg(long, help_heading = "Cluster")]
+    standby_only: bool,
     /// How a read is confirmed to be current. Use the same value on all nodes.
     #[arg(long, help_heading = "Cluster", default_value = "quorum", value_name = "MODE", value_parser = read_modes())]
     reads: ReadMode,
@@ -242,6 +245,7 @@ fn settings(run: &Run, tls: Option<&TlsConfig>) -> Result<NodeBuilder> {
         .roles((run.roles == Roles::On).then(RoleTargets::default))
         .failure_domain(run.failure_domain)
         .weight(run.weight)
+        .standby_only(run.standby_only)
         .insecure(run.tls.insecure)
         .serves_all_users()
         .rejoin(run.rejoin);

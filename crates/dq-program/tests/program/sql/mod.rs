@@ -483,3 +483,22 @@ fn commands_fail_with_a_plain_error() {
         assert!(code != 0 && is_plain, "{command}: {errors}");
     }
 }
+
+#[test]
+fn missing_database_gets_its_near_match() {
+    let server = dq_blackbox::testutil::single(&[]);
+    dq_blackbox::testutil::pool([&server], "shop.db").run("CREATE TABLE t (n)");
+    for (name, is_near) in [("shop", true), ("sohp.db", true), ("blog", false)] {
+        let sql = [
+            "sql",
+            "--server",
+            server.address(),
+            "--database",
+            name,
+            "SELECT * FROM t",
+        ];
+        let (_, text) = dq_blackbox::program::dq_server(sql).ends();
+        assert_contains!(text, "is empty or does not exist");
+        assert_eq!(text.contains("but there is \"shop.db\""), is_near, "{text}");
+    }
+}

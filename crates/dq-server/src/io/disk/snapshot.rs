@@ -363,7 +363,7 @@ mod tests {
             index: 9,
             term: 2,
             timestamp: 1,
-            configuration: Configuration { servers },
+            configuration: Configuration::from(servers),
             configuration_index: 1,
         };
         let written = SimDisk::new();

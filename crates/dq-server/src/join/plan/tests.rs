@@ -21,9 +21,7 @@ fn local_node(id: u64, address: &str, members: &[(u64, &str)]) -> LocalNode {
     LocalNode {
         id,
         address: address.to_owned(),
-        members: Configuration {
-            servers: servers.collect(),
-        },
+        members: Configuration::from(servers.collect::<Vec<_>>()),
         cluster: None,
         generation: Generation::FIRST,
         rejoin: false,

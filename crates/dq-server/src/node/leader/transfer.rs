@@ -226,7 +226,11 @@ impl Replica {
         if self.leadership.transfer.quiesce.is_some() {
             return Err(ChangeError::NotLeader);
         }
-        self.raft.driver.transfer_target(target)?;
+        let best = self.raft.driver.transfer_target(target)?;
+        let target = match target {
+            0 => self.lighter_successor(best).unwrap_or(0),
+            named => named,
+        };
         self.begin_quiesce(AfterQuiesce::Transfer(target));
         Ok(())
     }

@@ -506,8 +506,8 @@ mod tests {
     /// Returns nodes 1, 2 and so on with these roles, `v`, `b` or `s`; `-` for an id that is not a member.
     fn members(roles: &str) -> Configuration {
         let servers = roles.chars().zip(1..).filter(|(role, _)| *role != '-');
-        Configuration {
-            servers: servers
+        Configuration::from(
+            servers
                 .map(|(role, id)| Server {
                     id,
                     address: format!("10.0.0.{id}:9000"),
@@ -517,8 +517,8 @@ mod tests {
                         _ => Role::Spare,
                     },
                 })
-                .collect(),
-        }
+                .collect::<Vec<_>>(),
+        )
     }
 
     fn response(id: u64, leader: u64, roles: &str) -> Polled {

@@ -8,7 +8,7 @@
 //! Only a standby that has stored the barrier is promoted, which shows that it runs now and has caught up. The stopping
 //! node becomes a standby, so that the leader keeps the log for it in case it is only restarting.
 //!
-//! Nothing moves a vote back after a restart, so it moves only where that helps. A pair keeps its only vote on the server
+//! The vote moves only where that helps. A pair keeps its only vote on the server
 //! that had it, since losing the replica would otherwise stop the cluster. A standby that runs C dqlite gets no vote this
 //! way, because it could then lead, and it would never hand the vote on.
 //!
@@ -24,7 +24,7 @@ use bytes::Bytes;
 use dq_wire::response::Response;
 use dq_wire::{BARRIER_PAYLOAD, EntryKind, Role};
 
-use super::roles::{RoleChange, best, voters_wanted};
+use super::role_plan::{RoleChange, best, voters_wanted};
 use crate::error::NOT_LEADER;
 use crate::node::leader::Leader;
 use crate::node::request::{RaftRequest, Request, State};
@@ -123,7 +123,7 @@ impl Replica {
         if self.raft.members.departure.is_some() {
             return;
         }
-        let is_pair = self.raft.driver.configuration().servers.len() < 3;
+        let is_pair = self.possible_voters() < 3;
         if self.settings.roles.is_none() || is_pair || !has_standby || !votes {
             return self.transfer_away();
         }
@@ -196,6 +196,7 @@ impl Replica {
         };
         let stays = |id: &u64| !leader.handovers.absent.contains(id);
         let target = self.raft.driver.successors().into_iter().find(stays);
+        let target = target.map(|id| self.lighter_successor(id).unwrap_or(id));
         if let Some(Err(error)) = target.map(|id| self.transfer(id)) {
             log::debug!(
                 "node {}: cannot transfer leadership: {error}",
@@ -276,7 +277,7 @@ impl Replica {
         if driver.is_committing_change() {
             return Step::Wait;
         }
-        let wanted = voters_wanted(driver.configuration().servers.len(), &targets);
+        let wanted = voters_wanted(self.possible_voters(), &targets);
         if voters < wanted || self.ids_with(Role::Voter).all(|id| id != handover.id) {
             Step::End
         } else if voters == wanted {
@@ -301,7 +302,7 @@ impl Replica {
                 .find(|view| view.id == id)
                 .map(|view| view.weight)
         };
-        // Nothing would move the vote back after a restart, so a slow or distant standby would keep it.
+        // A slow or distant standby would hold up commits until the vote has moved back.
         let is_heavier = |id| {
             weight(id)
                 .zip(weight(handover.id))
@@ -313,6 +314,7 @@ impl Replica {
             let is_heard = self.now < heard_at + driver.election_timeout_ms().max(BARRIER_MS);
             is_heard
                 && !is_heavier(peer.id)
+                && !driver.is_capped(peer.id)
                 && !driver.runs_c_dqlite(peer.id)
                 && self.ids_with(Role::Standby).any(|id| id == peer.id)
                 && !leader.handovers.absent.contains(&peer.id)

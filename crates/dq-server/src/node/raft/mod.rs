@@ -19,6 +19,7 @@ pub(crate) mod diagnosis;
 pub(crate) mod handover;
 pub(crate) mod inbound;
 pub(crate) mod membership;
+mod role_plan;
 pub(crate) mod roles;
 mod space;
 

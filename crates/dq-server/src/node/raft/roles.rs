@@ -6,25 +6,7 @@
 //! while a client is changing the membership, and a promotion that is waiting for its member to catch up is preempted
 //! by any other change.
 //!
-//! Role planning: a pure function that picks the next role change.
-//!
-//! Once a second the leader calls `next_change` with each member's role, failure domain, weight and reachability. The
-//! first rule that applies determines the change:
-//!
-//! 1. too few voters are online: promote a standby or spare;
-//! 2. a voter is offline and enough others are online: make it a spare;
-//! 3. there are too many voters: demote one, but never the leader;
-//! 4. one failure domain has no voter while another has two: promote there (rule 3 then restores the count);
-//! 5. the same for standbys.
-//!
-//! An offline member keeps its role until it has been replaced. Any two of three voters form a quorum. If the offline
-//! one were demoted, both of the others would be required, and if one of them then failed, the demoted member's return
-//! would not help.
-//!
-//! Candidates for promotion are ranked by: fewest setbacks (so that a member that cannot catch up does not block the
-//! others), fewest holders of the role in their failure domain, lowest weight, most senior current role, and position
-//! in the configuration. Demotion uses the reverse order. With fewer than three members only the leader votes, because
-//! two voters tolerate fewer failures than one.
+//! The [plan](super::role_plan) picks each change.
 //!
 //! C dqlite leaves role management to go-dqlite's `app` package, so without Go, failed voters are not replaced.
 
@@ -34,6 +16,7 @@ use dq_raft::log::identity::ClusterId;
 use dq_raft::{ChangeError, ChangeToken};
 use dq_wire::{Configuration, Role, Server};
 
+use super::role_plan::{MemberView, RoleChange, next_change, voters_wanted};
 use crate::config::RoleTargets;
 use crate::node::{Output, Replica};
 
@@ -48,6 +31,9 @@ const PAUSE_MS: u64 = 5_000;
 
 /// How long failed promotions count against a member, measured from the latest one.
 const FAILURES_REMEMBERED_MS: u64 = 600_000;
+
+/// How long a leader keeps its vote after it has failed to hand over the lead. Each attempt interrupts the writers.
+const HAND_OVER_AGAIN_MS: u64 = 60_000;
 
 /// How many setbacks an operator's demotion counts for: more than lagging does, but a candidate that keeps failing to
 /// catch up is no alternative.
@@ -89,6 +75,12 @@ pub(crate) struct RoleManager {
     next_poll: u64,
     polling: bool,
     paused_until: u64,
+    /// The commit index when the last poll began. A member that has it counts as caught up.
+    polled_index: u64,
+    /// Until when this node does not hand over the lead in order to give up its vote.
+    keeps_lead_until: u64,
+    /// This node has said that it has a vote despite its cap.
+    has_reported_vote: bool,
     members: BTreeMap<u64, MemberState>,
     /// The members that an operator has demoted, each with the role that it lost.
     demoted: BTreeMap<u64, Role>,
@@ -202,6 +194,7 @@ impl Replica {
             return;
         }
         self.raft.members.roles.next_poll = self.now + POLL_MS;
+        self.raft.members.roles.polled_index = self.raft.driver.commit_index();
         let others = self.raft.other_members(self.settings.id);
         if !others.is_empty() {
             self.raft.members.roles.polling = true;
@@ -231,7 +224,7 @@ impl Replica {
             return;
         }
         // A former leader that is stopping leaves one voter too many, and is about to ask for its own demotion.
-        let wanted = voters_wanted(driver.configuration().servers.len(), &targets);
+        let wanted = voters_wanted(self.possible_voters(), &targets);
         let has_surplus = self.ids_with(Role::Voter).count() > wanted;
         if self.leadership.serving().is_some_and(|leader| {
             leader.handovers.is_active() || has_surplus && self.now < leader.serving_since + POLL_MS
@@ -241,14 +234,72 @@ impl Replica {
         let Some(views) = self.member_views().into_iter().collect::<Option<Vec<_>>>() else {
             return; // a member has not been polled yet
         };
-        if let Some(change) = next_change(&views, self.settings.id, &targets) {
-            self.change_role(change);
+        match next_change(&views, self.settings.id, &targets) {
+            Some(change) if change.id == self.settings.id => self.hand_over_lead(change.why),
+            Some(change) => self.change_role(change),
+            None => {}
+        }
+    }
+
+    /// Lets another voter lead, which then demotes this one.
+    fn hand_over_lead(&mut self, why: &str) {
+        if self.raft.driver.is_committing_change() {
+            return;
+        }
+        let id = self.settings.id;
+        self.raft.members.roles.keeps_lead_until = self.now + HAND_OVER_AGAIN_MS;
+        match self.transfer(0) {
+            Ok(()) => log::info!("node {id}: handing over the lead: {why}"),
+            Err(error) => log::warn!("node {id}: cannot hand over the lead: {error}"),
+        }
+    }
+
+    /// Returns the lightest voter that could lead at once, if it is lighter than `best`, which is Raft's choice.
+    pub(crate) fn lighter_successor(&self, best: u64) -> Option<u64> {
+        self.settings.roles?;
+        let views = Vec::from_iter(self.member_views().into_iter().flatten());
+        let view = |id| views.iter().find(|it| it.id == id);
+        let successors = self.raft.driver.successors().into_iter().filter_map(view);
+        let lightest = (successors.filter(|it| it.is_fit())).min_by_key(|it| it.weight)?;
+        (lightest.weight < view(best)?.weight).then_some(lightest.id)
+    }
+
+    /// Returns how many members have a vote or can get one.
+    pub(super) fn possible_voters(&self) -> usize {
+        let driver = &self.raft.driver;
+        let servers = driver.configuration().servers.iter();
+        (servers.filter(|it| it.role == Role::Voter || !driver.is_capped(it.id))).count()
+    }
+
+    /// Has a leader record the members' caps. Its heartbeats make this run often enough.
+    pub(crate) fn record_caps(&mut self) {
+        let may_change =
+            self.is_serving() && !self.is_transferring() && !self.leadership.is_stopping();
+        if may_change
+            && !self.raft.driver.is_out_of_space()
+            && self.raft.driver.record_caps(self.now)
+        {
+            self.raft.mark_due();
+        }
+    }
+
+    pub(crate) fn report_vote_despite_cap(&mut self) {
+        let id = self.settings.id;
+        let has_vote = self.settings.is_capped && self.ids_with(Role::Voter).any(|it| it == id);
+        if !std::mem::replace(&mut self.raft.members.roles.has_reported_vote, has_vote) && has_vote
+        {
+            log::warn!(
+                "node {id}: it is capped at standby, but has a vote from before the cap, or from a leader that knows no cap. It stays a \
+                 full voter until another member has taken that vote"
+            );
         }
     }
 
     /// Returns the leader's view of each member, or `None` for one that has not been polled yet.
     pub(super) fn member_views(&self) -> Vec<Option<MemberView>> {
         let members = self.raft.driver.configuration();
+        let (driver, roles) = (&self.raft.driver, &self.raft.members.roles);
+        let progress = driver.progress();
         let view = |server: &Server| {
             let known = match self.raft.members.roles.members.get(&server.id) {
                 Some(known) => *known,
@@ -257,7 +308,7 @@ impl Replica {
                     weight: self.raft.members.weight,
                     // A full leader has to be replaced first if no majority could store without it. A second voter
                     // alone would not help.
-                    misses: if self.raft.driver.is_disk_full() && members.servers.len() >= 3 {
+                    misses: if self.raft.driver.is_disk_full() && self.possible_voters() >= 3 {
                         MISSES
                     } else {
                         0
@@ -278,6 +329,15 @@ impl Replica {
                 role: server.role,
                 online: known.misses < MISSES,
                 responds: known.misses == 0 && !is_absent,
+                is_capped: driver.is_capped(server.id),
+                is_ready: if server.id == self.settings.id {
+                    self.now >= roles.keeps_lead_until
+                } else {
+                    let peer = progress.iter().find(|peer| peer.id == server.id);
+                    peer.is_some_and(|it| it.match_index >= roles.polled_index.max(1))
+                        && driver.unavailable(server.id).is_none()
+                        && !driver.runs_c_dqlite(server.id)
+                },
                 domain: known.domain,
                 weight: known.weight,
                 setbacks: known.failures(self.now)
@@ -330,283 +390,5 @@ impl Replica {
             return;
         }
         self.leadership.transfer.reply_due = true;
-    }
-}
-
-/// A member as the leader sees it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct MemberView {
-    pub id: u64,
-    /// The current role.
-    pub role: Role,
-    /// Whether the member responds to polls and can store entries.
-    pub online: bool,
-    /// Whether nothing suggests that it has just stopped. In an idle cluster its log would still look current, and giving
-    /// it a vote would only enlarge the quorum.
-    pub responds: bool,
-    /// The failure domain: members of one domain may fail together.
-    pub domain: u64,
-    /// The weight; lighter members are preferred.
-    pub weight: u64,
-    /// The number of recently failed promotions, plus one while the member lags or reports disk trouble, plus
-    /// [`DEMOTION_SETBACKS`] if an operator has demoted it.
-    pub setbacks: u32,
-}
-
-/// A change of one member's role, with the reason.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct RoleChange {
-    pub id: u64,
-    /// The new role.
-    pub role: Role,
-    /// The reason, for the log.
-    pub why: &'static str,
-}
-
-/// Returns how many of so many members should vote.
-pub(super) fn voters_wanted(members: usize, targets: &RoleTargets) -> usize {
-    if members < 3 {
-        1
-    } else {
-        targets.voters.max(1)
-    }
-}
-
-/// Returns the next change, if any. `members` is in the order of the configuration; `me` is the leader.
-pub(crate) fn next_change(
-    members: &[MemberView],
-    me: u64,
-    targets: &RoleTargets,
-) -> Option<RoleChange> {
-    let change = |member: &MemberView, role, why| {
-        Some(RoleChange {
-            id: member.id,
-            role,
-            why,
-        })
-    };
-    let voters_wanted = voters_wanted(members.len(), targets);
-    let online = |role| members.iter().filter(move |m| m.role == role && m.online);
-    let voters = online(Role::Voter).count();
-
-    if voters < voters_wanted {
-        let candidates = members
-            .iter()
-            .filter(|m| m.responds && m.role != Role::Voter);
-        if let Some(member) = best(candidates, members, Role::Voter) {
-            return change(member, Role::Voter, "too few voters");
-        }
-    }
-    let silent = |role| {
-        members
-            .iter()
-            .filter(move |m| m.role == role && m.id != me && !m.online)
-    };
-    if voters >= voters_wanted
-        && let Some(member) = silent(Role::Voter).next()
-    {
-        return change(
-            member,
-            Role::Spare,
-            "it is unresponsive or cannot store or vote, and has been replaced",
-        );
-    }
-    if voters > voters_wanted {
-        let candidates = online(Role::Voter).filter(|m| m.id != me);
-        if let Some(member) = worst(candidates, members, Role::Voter) {
-            return change(member, Role::Spare, "too many voters");
-        }
-    }
-    if voters == voters_wanted && members.len() >= 3 {
-        let in_domain = |domain| online(Role::Voter).filter(|m| m.domain == domain).count();
-        let crowded = online(Role::Voter).any(|m| in_domain(m.domain) > 1);
-        let missing = members.iter().filter(|m| {
-            m.responds && m.setbacks == 0 && m.role != Role::Voter && in_domain(m.domain) == 0
-        });
-        if let (true, Some(member)) = (crowded, best(missing, members, Role::Voter)) {
-            return change(member, Role::Voter, "no voter in its failure domain");
-        }
-    }
-    let standbys = online(Role::Standby).count();
-    if standbys < targets.standbys
-        && let Some(member) = best(online(Role::Spare), members, Role::Standby)
-    {
-        return change(member, Role::Standby, "too few standbys");
-    }
-    if standbys >= targets.standbys
-        && let Some(member) = silent(Role::Standby).next()
-    {
-        return change(
-            member,
-            Role::Spare,
-            "it is unresponsive or cannot store, and has been replaced",
-        );
-    }
-    if standbys > targets.standbys
-        && let Some(member) = worst(online(Role::Standby), members, Role::Standby)
-    {
-        return change(member, Role::Spare, "too many standbys");
-    }
-    None
-}
-
-/// Returns a member's sort key for promotion to `wanted`. Lower is better.
-fn rank(member: &MemberView, members: &[MemberView], wanted: Role) -> (u32, usize, u64, u64) {
-    let in_same_domain = members
-        .iter()
-        .filter(|m| m.role == wanted && m.online && m.domain == member.domain)
-        .count();
-    (
-        member.setbacks,
-        in_same_domain,
-        member.weight,
-        member.role.to_wire(),
-    )
-}
-
-pub(super) fn best<'a>(
-    candidates: impl Iterator<Item = &'a MemberView>,
-    members: &[MemberView],
-    wanted: Role,
-) -> Option<&'a MemberView> {
-    candidates.min_by_key(|member| rank(member, members, wanted))
-}
-
-fn worst<'a>(
-    candidates: impl Iterator<Item = &'a MemberView>,
-    members: &[MemberView],
-    wanted: Role,
-) -> Option<&'a MemberView> {
-    // Unlike `max_by_key`, this picks the first of several equal members.
-    candidates.min_by_key(|member| std::cmp::Reverse(rank(member, members, wanted)))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Parses `1:v 2:b,d1,w2 3:s,off`: id, role (v voter, b standby, s spare), domain, weight, setbacks (f),
-    /// just stopped (gone), offline.
-    fn members(text: &str) -> Vec<MemberView> {
-        let member = |word: &str| {
-            let (id, rest) = word.split_once(':').expect("id:role");
-            let mut parts = rest.split(',');
-            let role = match parts.next() {
-                Some("v") => Role::Voter,
-                Some("b") => Role::Standby,
-                _ => Role::Spare,
-            };
-            let id = id.parse().expect("a number");
-            let mut view = MemberView {
-                id,
-                role,
-                online: true,
-                responds: true,
-                domain: 0,
-                weight: 0,
-                setbacks: 0,
-            };
-            for part in parts {
-                match part.split_at(1) {
-                    ("d", n) => view.domain = n.parse().expect("a number"),
-                    ("w", n) => view.weight = n.parse().expect("a number"),
-                    ("f", n) => view.setbacks = n.parse().expect("a number"),
-                    ("g", "one") => view.responds = false,
-                    _ => (view.online, view.responds) = (false, false),
-                }
-            }
-            view
-        };
-        text.split_whitespace().map(member).collect()
-    }
-
-    /// Returns the first member to change roles, and its new role.
-    fn first_change(before: &str) -> Option<(u64, Role)> {
-        next_change(&members(before), 1, &RoleTargets::default()).map(|c| (c.id, c.role))
-    }
-
-    /// Applies changes until the roles are stable, then checks which members have changed.
-    #[track_caller]
-    fn check(voters: usize, standbys: usize, me: u64, before: &str, want: &str) {
-        let targets = RoleTargets { voters, standbys };
-        let mut now = members(before);
-        let mut changes = 0;
-        while let Some(change) = next_change(&now, me, &targets) {
-            changes += 1;
-            assert!(changes <= 20, "{before}: it comes to an end");
-            let member = now.iter_mut().find(|m| m.id == change.id);
-            let role = &mut member.expect("a member").role;
-            assert_ne!(*role, change.role, "{before}: {change:?} changes something");
-            *role = change.role;
-        }
-        let letter = |role| match role {
-            Role::Voter => 'v',
-            Role::Standby => 'b',
-            Role::Spare => 's',
-        };
-        let changed: Vec<String> = members(before)
-            .iter()
-            .zip(&now)
-            .filter(|(old, new)| old.role != new.role)
-            .map(|(_, new)| format!("{}:{}", new.id, letter(new.role)))
-            .collect();
-        assert_eq!(changed.join(" "), want, "{before}");
-    }
-
-    #[test]
-    fn planner_matches_go_dqlite() {
-        check(3, 0, 1, "1:v 2:v 3:b", "3:v");
-        check(1, 0, 1, "1:v 2:v", "2:s");
-        check(3, 1, 1, "1:v 2:v 3:v 4:s", "4:b");
-        check(1, 0, 1, "1:v 2:b", "2:s");
-        check(3, 0, 1, "1:v 2:v 3:v,off 4:s", "3:s 4:v");
-        check(1, 1, 3, "1:s 2:b,off 3:v", "1:b 2:s");
-        check(3, 1, 4, "1:s 2:b 3:v 4:v", "1:b 2:v");
-        check(3, 1, 1, "1:v,d1 2:v,d1 3:b,d1 4:b,d2", "4:v");
-        check(1, 1, 1, "1:v,d1 2:s,d2 3:s,d1", "2:b");
-        check(1, 1, 1, "1:v 2:s,d2,off 3:s", "3:b");
-        check(3, 1, 1, "1:v 2:v 3:b,w2 4:b,w1", "4:v");
-        check(1, 1, 1, "1:v 2:s,w1 3:s,w2", "2:b");
-        check(1, 2, 1, "1:v 2:b,d1 3:s,d1,w1 4:s,d2,w2", "4:b");
-    }
-
-    #[test]
-    fn offline_voter_is_replaced_before_demotion() {
-        assert_eq!(first_change("1:v 2:v 3:v,off 4:s"), Some((4, Role::Voter)));
-    }
-
-    #[test]
-    fn offline_member_keeps_role_until_replaced() {
-        check(3, 3, 1, "1:v 2:v 3:v,off", "");
-        check(3, 3, 1, "1:v 2:v,off 3:v 4:b,off", "");
-        check(3, 3, 1, "1:v 2:v 3:v,off 4:b", "3:s 4:v");
-        check(3, 1, 1, "1:v 2:v 3:b,off", "");
-        check(3, 1, 1, "1:v 2:v 3:b,d1 4:b,d2,off", "3:v");
-        check(3, 1, 1, "1:v 2:v 3:v 4:b,off 5:s", "4:s 5:b");
-    }
-
-    #[test]
-    fn member_that_has_just_stopped_gets_no_vote() {
-        check(3, 3, 1, "1:v 2:b,gone 3:v,off 4:v 5:b", "3:s 5:v");
-        check(3, 3, 1, "1:v,d1 2:b,d2,gone 3:v,d3 4:v,d1", "");
-    }
-
-    #[test]
-    fn members_with_setbacks_are_promoted_last() {
-        check(3, 3, 1, "1:v 2:v 3:v,off 4:b,f1 5:b", "3:s 5:v");
-        check(3, 3, 1, "1:v 2:v 3:v,off 4:b,f2 5:s,f1", "3:s 5:v");
-        check(3, 3, 1, "1:v 2:v 3:v,off 4:b,f1", "3:s 4:v");
-        check(3, 1, 1, "1:v,d1 2:v,d1 3:v,d2 4:b,d3,f1", "");
-    }
-
-    #[test]
-    fn voter_count_is_one_below_three_members() {
-        assert_eq!(first_change("1:v 2:b"), None);
-        assert_eq!(first_change("1:v 2:b 3:s"), Some((2, Role::Voter)));
-    }
-
-    #[test]
-    fn voters_spread_across_failure_domains() {
-        check(3, 1, 1, "1:v,d1 2:v,d1 3:v,d2 4:b,d3", "2:b 4:v");
     }
 }

@@ -215,6 +215,7 @@ impl Replica {
         report.bootstraps_alone = self.settings.bootstraps_alone;
         report.read_mode = Some(format!("{:?}", self.raft.driver.read_mode()).to_lowercase());
         report.has_clock_stopped = self.raft.driver.has_clock_stopped();
+        report.capped = Vec::from_iter(self.raft.driver.capped());
         report.host = self.settings.host.clone();
         let counters = self.counters();
         let mut requests = RequestReport::default();

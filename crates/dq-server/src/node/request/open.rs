@@ -48,6 +48,8 @@ pub struct OpenRequest {
     pub read_only: bool,
     /// It is opened for page requests instead of SQL.
     pub for_pages: bool,
+    /// The flags as they were sent.
+    pub flags: u64,
     /// It is opened by the node's own check of its indexes.
     pub is_checker: bool,
     /// The id under which the session's writes get receipts.
@@ -123,6 +125,7 @@ impl OpenRequest {
             driver,
             read_only: only_reads(flags),
             for_pages: vfs == VFS_PAGES,
+            flags,
             is_checker: vfs == CHECKER_VFS,
             id: None,
         })
@@ -213,6 +216,7 @@ impl Replica {
             interrupt: db.interrupt_handle(),
             handle: (!opening.for_pages).then(|| Box::new(Handle::new(db))),
             pages: opening.for_pages.then(Box::default),
+            page_flags: if opening.for_pages { opening.flags } else { 0 },
             fence: SessionFence::default(),
             lock_wait_ms: None,
             receipts: opening.id.map(|id| ReceiptSession::new(id, term)),

@@ -42,7 +42,15 @@ impl Replica {
     /// Handles STATEMENTS: lists connections with a statement or an open transaction on a database that the client may
     /// read, longest-running first.
     pub(crate) fn list_statements(&mut self, conn: &mut Conn) {
-        let names = [&b"id"[..], b"client", b"database", b"state", b"ms", b"sql"];
+        let names = [
+            &b"id"[..],
+            b"client",
+            b"database",
+            b"state",
+            b"ms",
+            b"sql",
+            b"flags",
+        ];
         let mut rows = RowsEncoder::begin(Vec::new(), names);
         let conns = self.sessions.iter();
         let mut listed: Vec<Activity<'_>> = conns.filter_map(|conn| self.listed(conn)).collect();
@@ -57,6 +65,9 @@ impl Replica {
                 ValueRef::Text(one.state.as_bytes()),
                 ValueRef::Integer(one.ms as i64),
                 text(one.conn).map_or(ValueRef::Null, ValueRef::Text),
+                ValueRef::Integer(
+                    (one.conn.session.as_ref()).map_or(0, |it| it.page_flags.cast_signed()),
+                ),
             ]);
         }
         self.send(conn, vec![rows.finish(RowsEnd::Done).into()], false);
@@ -270,18 +281,27 @@ impl Replica {
         (ms >= STALL_SECONDS * 1000 && !awaits_commit()).then_some((holder, ms))
     }
 
+    /// Returns each database whose writes are blocked, with the client that blocks them, and for how many milliseconds.
+    pub(crate) fn blocked_databases(&self) -> impl Iterator<Item = (&Bytes, &Conn, u64)> {
+        self.leadership.leader.iter().flat_map(|leader| {
+            // The locks of `dq-sqlite` are meant to be held for long. Ending one would let a second migrator start.
+            let stalled = leader
+                .stalls
+                .databases
+                .iter()
+                .filter(|name| !is_named_lock(name));
+            stalled.filter_map(|name| {
+                let (holder, ms) = self.blocker_of(leader.heads.get(name)?)?;
+                Some((name, holder, ms))
+            })
+        })
+    }
+
     /// Returns the clients that block writes to the databases that `asker` may read.
     pub(crate) fn blockers(&self, asker: &Conn) -> Vec<BlockerReport> {
-        let Some(leader) = &self.leadership.leader else {
-            return Vec::new();
-        };
-        let stalled = leader.stalls.databases.iter();
-        stalled
-            // The locks of `dq-sqlite` are meant to be held for long. Ending one would let a second migrator start.
-            .filter(|name| !is_named_lock(name))
-            .filter(|name| asker.access.allows(Right::Read(name)))
-            .filter_map(|name| self.blocker_of(leader.heads.get(name)?))
-            .map(|(holder, ms)| {
+        self.blocked_databases()
+            .filter(|(name, ..)| asker.access.allows(Right::Read(name)))
+            .map(|(_, holder, ms)| {
                 let mut blocker = BlockerReport::default();
                 (blocker.id, blocker.client, blocker.ms) = (holder.id, client_name(holder), ms);
                 blocker

@@ -173,6 +173,8 @@ pub struct Session {
     pub handle: Option<Box<Handle>>,
     /// Set if it was opened for page requests instead of SQL.
     pub pages: Option<Box<PageSession>>,
+    /// The flags with which a page session was opened, or 0. They tell which two sessions serve one SQLite connection.
+    pub(crate) page_flags: u64,
     /// What its commits depend on.
     pub(crate) fence: SessionFence,
     /// How long its client is willing to wait for the write lock, whatever the holder is doing.

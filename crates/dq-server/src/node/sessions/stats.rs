@@ -173,6 +173,12 @@ impl Replica {
             database_bytes: self.databases.bytes(),
             sessions: self.databases.by_name.values().map(|db| db.opens).sum(),
             writers_waiting: count(|head| head.lock.waiting()),
+            writers_blocked_ms: self
+                .blocked_databases()
+                .map(|(.., ms)| ms)
+                .max()
+                .unwrap_or(0),
+            is_capped: self.settings.is_capped,
             commits_waiting: count(|head| head.awaiting.len()),
             log_memory: self.raft.driver.log_bytes(),
             request_memory: self.sessions.held.requests,

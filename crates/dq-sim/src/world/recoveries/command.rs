@@ -135,7 +135,7 @@ impl Scenario<'_> {
                 servers.insert(position, member);
             }
         }
-        Ok(Configuration { servers })
+        Ok(Configuration::from(servers))
     }
 
     fn choose_address(&mut self, id: u64, former: &[Server]) -> Server {

@@ -59,7 +59,7 @@ impl Scenario<'_> {
         self.bootstrap(0, id, cluster, true)?;
         let servers = vec![voter(directory.id, self.operator.address(leader))];
         // This fails if the working cluster raises no objection.
-        self.recover(&mut directory, &Configuration { servers })
+        self.recover(&mut directory, &Configuration::from(servers))
             .map(drop)
     }
 

@@ -19,7 +19,10 @@ impl Scenario<'_> {
         self.operator.settle(production)?;
         let elsewhere = self.operator.unused_machine()?;
         let servers = vec![voter(copy.id, self.operator.address(elsewhere))];
-        if let Some(why) = self.recover(&mut copy, &Configuration { servers })?.first() {
+        if let Some(why) = self
+            .recover(&mut copy, &Configuration::from(servers))?
+            .first()
+        {
             return Err(format!("recover refuses without a reason: {why}"));
         }
         let (cluster, id, disk) = (copy.cluster, self.operator.new_id(), SimDisk::new());

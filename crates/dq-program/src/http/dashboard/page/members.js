@@ -19,7 +19,7 @@ export function showMembers({ cluster }, ownId, isOld) {
       member.id,
       address(member, member.id === ownId),
       state(member, cluster.leader, isOld),
-      member.role,
+      member.standby_only ? `${member.role}, capped` : member.role,
       member.lag,
       sizeIfKnown(member.database_bytes),
       sizeIfKnown(member.disk_free),

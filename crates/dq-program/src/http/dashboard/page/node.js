@@ -32,6 +32,7 @@
  * @property {string} id
  * @property {string} address
  * @property {string} role
+ * @property {boolean} standby_only
  * @property {boolean} answers
  * @property {string | null} follows
  * @property {string | null} error
