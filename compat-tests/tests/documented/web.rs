@@ -95,6 +95,7 @@ fn drizzle_migrates_once_and_survives_a_failover() {
         format!("{import}; {register}; console.log({open}.prepare('{PRICE}').get())")
     });
     check_drivers(&site, "node", scripts);
+    run(&site, "node workers.js");
     let other = r#"node -e 'require("dq-sqlite").register(Map)'"#;
     assert_contains!(
         site.shell(other).ends().1,

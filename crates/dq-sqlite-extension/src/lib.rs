@@ -84,6 +84,8 @@ pub unsafe extern "C" fn sqlite3_dqsqlite_init(
     api: *const c_void,
 ) -> c_int {
     type Mprintf = unsafe extern "C" fn(*const c_char, ...) -> *mut c_char;
+    #[cfg(all(target_os = "linux", target_env = "gnu"))]
+    preload::keep_loaded(api);
     // SAFETY: SQLite passes its routines.
     let Err(error) = (unsafe { register(api) }) else {
         return OK_LOAD_PERMANENTLY;

@@ -95,6 +95,12 @@ unsafe fn forward<F>(name: &CStr, db: *mut Db, call: impl FnOnce(F) -> c_int) ->
     CANTOPEN
 }
 
+/// Keeps the library that has this address loaded for good. Node.js unloads a driver with the last worker thread that uses it, and
+/// the next one would get a SQLite without the VFS, at the address of one that counts as registered.
+pub(crate) fn keep_loaded(address: *const c_void) {
+    Library::containing(address);
+}
+
 /// The handle of a loaded library. It is never closed, since SQLite must stay loaded.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct Library(*mut c_void);
