@@ -11,12 +11,12 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::PathBuf;
 
 use dq_os::task::Status;
-use fuser::{FileAttr, SetAttr};
+use fuser::FileAttr;
 
 use crate::local::path_of;
 
 /// The name of that file, which the mount hides.
-pub(crate) const RECORD: &str = ".dq-access";
+pub const RECORD: &str = ".dq-access";
 
 /// The thread that opens a file.
 #[derive(Clone, Copy, Default)]
@@ -26,12 +26,35 @@ pub(crate) struct Opener {
     pub(crate) gid: u32,
 }
 
+/// The mode, the owner and the group that a call sets, if it does.
+pub(crate) type Wanted = (Option<u32>, Option<u32>, Option<u32>);
+
 /// What `chmod` and `chown` have set.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 struct Changed {
     mode: Option<u32>,
-    uid: Option<u32>,
-    gid: Option<u32>,
+    uid: Option<Id>,
+    gid: Option<Id>,
+}
+
+/// An owner or a group. It holds only while the directory keeps its own, since a `chown -R` without the mount reaches no database.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Id {
+    own: u32,
+    of_directory: u32,
+}
+
+impl Id {
+    fn within(id: Option<Id>, of_directory: u32) -> u32 {
+        id.filter(|it| it.of_directory == of_directory)
+            .map_or(of_directory, |it| it.own)
+    }
+
+    fn parse(text: &str) -> Option<Id> {
+        let (own, of_directory) = text.split_once('/')?;
+        let (own, of_directory) = (own.parse().ok()?, of_directory.parse().ok()?);
+        Some(Id { own, of_directory })
+    }
 }
 
 impl Changed {
@@ -41,8 +64,8 @@ impl Changed {
         let mode = self.mode.unwrap_or(0o666) as u16 & (0o600 | writers | writers << 1);
         (
             mode,
-            self.uid.unwrap_or(directory.uid),
-            self.gid.unwrap_or(directory.gid),
+            Id::within(self.uid, directory.uid),
+            Id::within(self.gid, directory.gid),
         )
     }
 }
@@ -72,8 +95,8 @@ impl Access {
         }
         let parse = |line: &str| {
             let mut fields = line.splitn(4, ' ');
-            let mut number = |radix| u32::from_str_radix(fields.next()?, radix).ok();
-            let (mode, uid, gid) = (number(8), number(10), number(10));
+            let mode = u32::from_str_radix(fields.next()?, 8).ok();
+            let (uid, gid) = (Id::parse(fields.next()?), Id::parse(fields.next()?));
             Some((fields.next()?.to_owned(), Changed { mode, uid, gid }))
         };
         let changed = String::from_utf8_lossy(&bytes)
@@ -111,13 +134,14 @@ impl Access {
         &mut self,
         name: &str,
         directory: &FileAttr,
-        changes: &SetAttr,
+        (mode, uid, gid): Wanted,
     ) -> io::Result<()> {
         let old = self.of(name);
+        let id = |own: Option<u32>, of_directory| own.map(|own| Id { own, of_directory });
         let new = Changed {
-            mode: changes.mode.map(|it| it.bits().into()).or(old.mode),
-            uid: changes.uid.or(old.uid),
-            gid: changes.gid.or(old.gid),
+            mode: mode.or(old.mode),
+            uid: id(uid, directory.uid).or(old.uid),
+            gid: id(gid, directory.gid).or(old.gid),
         };
         if new != old {
             match self.append(name, new) {
@@ -141,7 +165,11 @@ impl Access {
             return Err(io::Error::from_raw_os_error(libc::EPERM));
         }
         let mode = mode.map_or("-".to_owned(), |it| format!("{it:o}"));
-        let [uid, gid] = [uid, gid].map(|id| id.map_or("-".to_owned(), |it| it.to_string()));
+        let [uid, gid] = [uid, gid].map(|id| {
+            id.map_or("-".to_owned(), |it| {
+                format!("{}/{}", it.own, it.of_directory)
+            })
+        });
         // A crash may have cut the last line short.
         file.write_all(format!("\n{mode} {uid} {gid} {}", key(name)).as_bytes())?;
         file.sync_all()

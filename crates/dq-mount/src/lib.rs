@@ -33,8 +33,8 @@
 //! - With `synchronous=OFF` and the journal mode MEMORY or OFF, switching to exclusive locking in the middle of a
 //!   transaction is noticed only at the close, and loses those commits.
 //! - An absent or empty file with a usual database extension looks like a link, and needs the cluster.
-//! - Databases belong to the owner of the directory. `chmod` and `chown` take effect on this machine, but give no access to anyone who
-//!   may not write to the directory. They are kept in the file `.dq-access` underneath the mount.
+//! - Databases belong to the owner of the directory. `chmod` and `chown` take effect in this directory, but give no access to anyone who
+//!   may not write to it. They are kept in the file `.dq-access` underneath the mount. A later `chown` of the directory overrides that of a database.
 //! - `cache=shared` and URI parameters for dq have no effect.
 //! - No file can be created beside a database's resolved path. A symbolic link of your own that leads out of the directory is
 //!   followed, and its target is not replicated.
@@ -69,6 +69,8 @@ mod source;
 mod tree;
 mod view;
 
+#[doc(hidden)]
+pub use access::RECORD as ACCESS_RECORD;
 pub use copies::is_copy;
 pub use mount::{Mount, Options, Supervisor, clean_up};
 pub use mount::{REQUIREMENTS, config, mounts};

@@ -20,7 +20,7 @@ use dq_os::lock;
 use dq_sqlite_vfs::PAGE_SIZE;
 use fuser::{Errno, FileAttr, FileType, INodeNo, Notifier, Owner, SetAttr};
 
-use crate::access::{Access, Opener, RECORD};
+use crate::access::{Access, Opener, RECORD, Wanted};
 use crate::archives::{Archivers, COPIES, COPIES_NODE, is_copier};
 use crate::cluster::{Cluster, Database, Status, may_be_database};
 use crate::inode::{Node, Part, ViewId};
@@ -53,6 +53,8 @@ struct Views {
     snapshots: BTreeMap<ViewId, Arc<Snapshot>>,
     /// The connections that opened a local file, by its number. Their other files are in the top directory.
     adopted: BTreeMap<u64, ViewId>,
+    /// What `chmod` and `chown` have set on the latest empty local files, which may yet become databases.
+    wanted: BTreeMap<u64, Wanted>,
 }
 
 #[derive(Clone, Copy)]
@@ -368,6 +370,11 @@ impl Tree {
         changes: &SetAttr,
         caller: u32,
     ) -> Result<FileAttr> {
+        let wanted = (
+            changes.mode.map(|it| it.bits().into()),
+            changes.uid,
+            changes.gid,
+        );
         match (node, handle, changes.size) {
             (Node::Local(number), Some(Handle::Local(_, file)), _) => {
                 self.local().change(number, Some(&file), changes)?
@@ -381,12 +388,21 @@ impl Tree {
             }
             (Node::Replicated(id, Part::Database), ..) => {
                 let top = self.local().attributes(0)?;
-                lock(&self.access).change(&self.cluster.get(id)?.name, &top, changes)?;
+                lock(&self.access).change(&self.cluster.get(id)?.name, &top, wanted)?;
             }
             // Programs give up if they cannot set owners, modes or times.
             _ => {}
         }
-        self.attributes(node)
+        let attributes = self.attributes(node)?;
+        if let (Node::Local(number), 0) = (node, attributes.size) {
+            let all = &mut lock(&self.views).wanted;
+            let old = all.entry(number).or_default();
+            *old = (wanted.0.or(old.0), wanted.1.or(old.1), wanted.2.or(old.2));
+            if all.len() > UNOPENED_VIEWS_MAX {
+                all.pop_first();
+            }
+        }
+        Ok(attributes)
     }
 
     pub(crate) fn open(&self, node: Node, flags: i32, opener: Opener) -> Result<Handle> {
@@ -460,6 +476,9 @@ impl Tree {
         let database = self
             .cluster
             .add(name.ok_or_else(|| self.refuse_sqlite(number))?)?;
+        let wanted = lock(&self.views).wanted.remove(&number).unwrap_or_default();
+        let top = self.local().attributes(0)?;
+        lock(&self.access).change(&database.name, &top, wanted)?;
         let identity = Node::Local(number).inode();
         let mut views = lock(&self.views);
         if views

@@ -14,7 +14,13 @@ use crate::{Error, Result, seal};
 pub(crate) const COPY: &str = ".dq-volume";
 pub(crate) const ORIGINALS: &str = "dq-imported";
 const STRAYS: &str = "dq-stray";
-const RESERVED: [&str; 4] = [COPY, ORIGINALS, STRAYS, "lost+found"];
+const RESERVED: [&str; 5] = [
+    COPY,
+    ORIGINALS,
+    STRAYS,
+    dq_mount::ACCESS_RECORD,
+    "lost+found",
+];
 
 /// A file in the copy that says which volume it belongs to.
 const IDENTITY: &str = "id";

@@ -157,4 +157,24 @@ fn chmod_and_chown_only_narrow_access_and_outlast_a_restart() {
             .streams();
         assert_eq!(output.trim(), expected, "{change}: {errors}");
     }
+
+    chown(machine.mounted(), Some(2002), Some(2002)).expect("it is changed");
+    let script = "touch new; chmod 600 new; sqlite3 new 'CREATE TABLE t (x)'; stat -Lc '%n %a %u:%g' a.db new";
+    let text = machine
+        .exec(server.address())
+        .args(["sh", "-ec", script])
+        .succeeds();
+    assert_contains!(text, "a.db 660 2002:2002", "new 600 2002:2002");
+    let volume = format!("v:{}", machine.mounted().display());
+    dq_server([
+        "exec",
+        "--server",
+        server.address(),
+        "--volume",
+        &volume,
+        "--import",
+        "--",
+        "true",
+    ])
+    .fails_with("found no files");
 }
