@@ -114,6 +114,8 @@ struct Entry {
     /// The number of lookups that have ended.
     lookups: u64,
     is_logged: bool,
+    /// The last lookup was made just ahead of a connection, which then needs none of its own.
+    is_prepared: bool,
 }
 
 impl Default for Names {
@@ -212,7 +214,14 @@ impl Names {
         // Most of a short timeout is left for the connection.
         let grace = GRACE.min(deadline.saturating_duration_since(Instant::now()) / 4);
         let mut table = self.table();
-        let before = self.start(&mut table, address);
+        let entry = table.entries.get_mut(address);
+        let before = match entry.filter(|it| it.is_prepared && it.is_current()) {
+            Some(entry) => {
+                entry.is_prepared = false;
+                entry.lookups
+            }
+            None => self.start(&mut table, address),
+        };
         let answer = loop {
             let Some(entry) = table.entries.get(address) else {
                 break Err(failure(address, io::ErrorKind::Other, "too many lookups"));
@@ -278,7 +287,11 @@ impl Names {
     /// Looks up a name that has had an answer, and returns whether only that old one is left, as after a container has stopped.
     pub(crate) fn is_unconfirmed(&self, name: &str) -> bool {
         let answer = || self.resolve(name, crate::leader::deadline(SLOW), OldAddresses::Accept);
-        !self.known(name).is_empty() && answer().is_ok_and(|it| it.is_old)
+        let is_unconfirmed = !self.known(name).is_empty() && answer().is_ok_and(|it| it.is_old);
+        if let Some(entry) = self.table().entries.get_mut(name) {
+            entry.is_prepared = !is_unconfirmed;
+        }
+        is_unconfirmed
     }
 
     /// Records which of a name's addresses a connection has reached, and returns the one before.
@@ -394,6 +407,7 @@ impl Table {
                 ended: Instant::now(),
                 lookups: 0,
                 is_logged: false,
+                is_prepared: false,
             };
             self.entries.insert(name.to_owned(), entry);
         }
