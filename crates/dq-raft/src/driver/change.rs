@@ -342,9 +342,14 @@ impl Driver {
         else {
             return false;
         };
-        // A spare says so only now that it gets entries.
+        // A spare says so only now that it gets entries. As a spare again, it would be forgotten, and chosen once more.
         if self.is_capped(catch_up.id) {
+            let mut configuration = self.with_role(catch_up.id, Role::Standby);
+            configuration.capped.insert(catch_up.id);
             self.fail_change(ChangeError::Capped);
+            let token = self.take_token();
+            // This fails only while the leadership is ending.
+            let _ = self.append_change(token, configuration);
             return true;
         }
         let now = self.clock.now();
