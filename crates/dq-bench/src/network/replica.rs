@@ -11,7 +11,7 @@ use dq_server::{Node, ReadMode};
 use super::Options;
 use super::delay_check::checked;
 use super::machines::Machines;
-use crate::measurements::{median, ratio_with_range, short};
+use crate::measurements::{median, median_ratio, short};
 use crate::peers::client::TIMEOUT;
 use crate::{document, in_parallel};
 
@@ -42,7 +42,7 @@ pub(super) fn measure(options: &Options) -> io::Result<String> {
             })
         })?;
         let [without, with] = [0, 1].map(|at| short(median(times[at].clone())));
-        let ratio = ratio_with_range(&times[1], &times[0]);
+        let ratio = format!("{:.3}", median_ratio(&times[1], &times[0]));
         text += &document::row(&format!("{reads:?}").to_lowercase(), [without, with, ratio]);
     }
     Ok(text)
