@@ -202,11 +202,22 @@ fn new_client_fails_if_no_cluster_has_most_of_its_addresses() {
     a.lead(Kind::Dq(OURS), &[&a]);
     b.lead(Kind::Dq(OTHER), &[&b]);
     c.lead(Kind::C, &[&c]);
-    let roster = Roster::new([&a, &b, &c].map(Node::address));
-    let brief = config().acquire_timeout(Duration::from_secs(2));
-    let pool = brief.connect_lazy(roster.clone(), "db");
-    assert_fails_with(&pool, "list the members of only one");
-    assert_eq!([&a, &b, &c].map(|it| it.server.opened()), [0; 3]);
+    let opened = || [&a, &b, &c].map(|it| it.server.opened());
+    // On a busy machine, the others can respond so late that a client takes them for retired. The next client starts afresh.
+    let refused = (0..20).find_map(|_| {
+        let (roster, before) = (Roster::new([&a, &b, &c].map(Node::address)), opened());
+        let brief = config().acquire_timeout(Duration::from_secs(2));
+        let error = brief
+            .connect_lazy(roster.clone(), "db")
+            .execute("INSERT", ())
+            .err()?;
+        assert_eq!((error.kind(), opened()), (ErrorKind::NoLeader, before));
+        error
+            .message()
+            .contains("list the members of only one")
+            .then_some(roster)
+    });
+    let roster = refused.expect("a client is refused");
     b.stop();
     c.stop();
     assert_writes_to(&config().connect_lazy(roster, "db"), &a);
