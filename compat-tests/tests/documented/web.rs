@@ -49,12 +49,10 @@ fn django_migrates_once_and_survives_a_failover() {
 
     let [register, open] = row("Python's `sqlite3`");
     let (_, alchemy) = WEB.split_once("### SQLAlchemy").expect("it is there");
-    let query = format!(
-        "db = engine.connect(); print(db.exec_driver_sql('{PRICE}').one()); assert db.connection.in_transaction"
-    );
+    let query = include_str!("../../web/django/failed_commit.py");
     let scripts = [
         format!("import sqlite3; {register}; print({open}.execute('{PRICE}').fetchone())"),
-        program(alchemy, "python").to_owned() + &query,
+        program(alchemy, "python").to_owned() + query,
     ];
     check_drivers(&site, "python", scripts);
     fs::write(

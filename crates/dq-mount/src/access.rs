@@ -154,6 +154,20 @@ impl Access {
         Ok(())
     }
 
+    /// Drops the owners and groups that were set under another of the directory's, so that they do not return with that one.
+    pub(crate) fn follow(&mut self, directory: &FileAttr) -> io::Result<()> {
+        for (name, old) in self.changed.clone() {
+            let uid = old.uid.filter(|it| it.of_directory == directory.uid);
+            let gid = old.gid.filter(|it| it.of_directory == directory.gid);
+            let new = Changed { uid, gid, ..old };
+            if new != old {
+                self.append(&name, new)?;
+                self.changed.insert(name, new);
+            }
+        }
+        Ok(())
+    }
+
     fn append(&self, name: &str, Changed { mode, uid, gid }: Changed) -> io::Result<()> {
         let mut options = File::options();
         options.append(true).create(true).mode(0o644);

@@ -34,7 +34,7 @@
 //!   transaction is noticed only at the close, and loses those commits.
 //! - An absent or empty file with a usual database extension looks like a link, and needs the cluster.
 //! - Databases belong to the owner of the directory. `chmod` and `chown` take effect in this directory, but give no access to anyone who
-//!   may not write to it. They are kept in the file `.dq-access` underneath the mount. A later `chown` of the directory overrides that of a database.
+//!   may not write to it. They are kept in the file `.dq-access` underneath the mount. A database follows the directory to another owner.
 //! - `cache=shared` and URI parameters for dq have no effect.
 //! - No file can be created beside a database's resolved path. A symbolic link of your own that leads out of the directory is
 //!   followed, and its target is not replicated.

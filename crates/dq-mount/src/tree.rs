@@ -394,7 +394,9 @@ impl Tree {
             _ => {}
         }
         let attributes = self.attributes(node)?;
-        if let (Node::Local(number), 0) = (node, attributes.size) {
+        if node == Node::ROOT {
+            lock(&self.access).follow(&attributes)?;
+        } else if let (Node::Local(number), 0) = (node, attributes.size) {
             let all = &mut lock(&self.views).wanted;
             let old = all.entry(number).or_default();
             *old = (wanted.0.or(old.0), wanted.1.or(old.1), wanted.2.or(old.2));

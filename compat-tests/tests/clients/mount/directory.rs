@@ -165,6 +165,11 @@ fn chmod_and_chown_only_narrow_access_and_outlast_a_restart() {
         .args(["sh", "-ec", script])
         .succeeds();
     assert_contains!(text, "a.db 660 2002:2002", "new 600 2002:2002");
+    let script = "chown 2001 a.db; chown 2001 .; chown 2002 .; stat -Lc 'owner %u' a.db";
+    machine
+        .exec(server.address())
+        .args(["sh", "-ec", script])
+        .succeeds_with("owner 2002");
     let volume = format!("v:{}", machine.mounted().display());
     dq_server([
         "exec",
