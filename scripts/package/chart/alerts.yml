@@ -101,7 +101,7 @@ groups:
         labels: {severity: warning}
         annotations: {summary: "The changes of the last {{ $value | humanizeDuration }} are not backed up"}
       - alert: DqBackupOptionsDiffer
-        expr: count by (job) (count by (job, store, every_ms, keep, changes_every_ms, compress, encrypt_to) (dq_backup_info)) > 1
+        expr: count by (job) (count by (job, store, every_ms, keep, changes_every_ms, compress, encrypt_to) (dq_backup_info unless on (job, instance) dq_standby_only == 1)) > 1
         for: 10m
         labels: {severity: warning}
         annotations: {summary: "The nodes have different backup options or stores"}

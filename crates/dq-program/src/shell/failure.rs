@@ -72,7 +72,13 @@ impl<W: Write> Shell<'_, W> {
     pub(super) fn similar_database(&self) -> Option<String> {
         let pool = (self.connect)(&self.database).ok()?;
         let others = pool.cluster().databases().ok()?.into_iter();
-        let scored = others.map(|it| (strsim::jaro_winkler(&it.name, &self.database), it.name));
+        let wanted = self.database.to_lowercase();
+        let scored = others.map(|it| {
+            (
+                strsim::jaro_winkler(&it.name.to_lowercase(), &wanted),
+                it.name,
+            )
+        });
         let (score, name) = scored.max_by(|one, other| one.0.total_cmp(&other.0))?;
         (score > 0.8 && name != self.database).then(|| format!(", but there is {name:?}"))
     }

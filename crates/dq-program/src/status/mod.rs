@@ -653,7 +653,7 @@ pub(crate) mod tests {
         let text = crate::json::to_string(&report("vV", Some(1)).to_json());
         let begin = r#"{"leader":1,"voters_that_may_fail":null,"advice":""#;
         assert!(text.starts_with(begin), "{text}");
-        let member = r#"{"id":2,"address":"10.0.0.2:9000","role":"voter","answers":false,"follows":null,"error":"refused","version":null,"database_bytes":null,"lag":null,"http_url":null,"disk":null,"commit":null,"disk_free":null,"disk_size":null,"certificate_expires":null,"silent_ms":null,"damaged_pages":null,"checkpoints":null}"#;
+        let member = r#"{"id":2,"address":"10.0.0.2:9000","role":"voter","standby_only":false,"answers":false,"follows":null,"error":"refused","version":null,"database_bytes":null,"lag":null,"http_url":null,"disk":null,"commit":null,"disk_free":null,"disk_size":null,"certificate_expires":null,"silent_ms":null,"damaged_pages":null,"checkpoints":null}"#;
         assert!(text.ends_with(&format!("{member}]}}")), "{text}");
     }
 }

@@ -149,3 +149,25 @@ fn heavy_leader_hands_over_and_becomes_a_standby() {
     );
     assert_ne!(leader_of(&servers), 0);
 }
+
+#[test]
+fn vote_of_a_pair_moves_both_ways_and_waits_for_a_long_write() {
+    let servers = joined([1, 2].map(|id| Options::with_roles(id).with(&["--weight", "5"])));
+    let weigh = |at: usize, weight| {
+        cluster(&servers)
+            .set_weight(servers[at].address(), weight)
+            .expect("it is set")
+    };
+    let mut db = pool(&servers, "db").get().expect("a connection");
+    db.execute_batch("BEGIN IMMEDIATE; CREATE TABLE t (n)")
+        .expect("it begins");
+    // A write counts as long after a second.
+    std::thread::sleep(std::time::Duration::from_secs(1));
+    weigh(1, 1);
+    wait_for_voters(&servers, &[1, 2]);
+    std::thread::sleep(std::time::Duration::from_secs(3));
+    db.execute("COMMIT", ()).expect("it has kept its leader");
+    wait_for_voters(&servers, &[2]);
+    weigh(0, 0);
+    wait_for_voters(&servers, &[1]);
+}

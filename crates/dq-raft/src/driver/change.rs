@@ -221,7 +221,8 @@ impl Driver {
         if server.role == role || (role != Role::Voter && self.is_last_voter(id)) {
             return Err(ChangeError::BadRole);
         }
-        if role == Role::Voter && self.is_capped(id) {
+        // What is recorded about a spare may be outdated. It says so itself while it catches up.
+        if (server.role, role) == (Role::Standby, Role::Voter) && self.is_capped(id) {
             return Err(ChangeError::Capped);
         }
         if role != Role::Voter || self.matched(id) == Some(self.last_index()) {
@@ -343,7 +344,11 @@ impl Driver {
             return false;
         };
         // A spare says so only now that it gets entries. As a spare again, it would be forgotten, and chosen once more.
-        if self.is_capped(catch_up.id) {
+        if self
+            .peers
+            .get(&catch_up.id)
+            .is_some_and(|it| it.features.capped)
+        {
             let mut configuration = self.with_role(catch_up.id, Role::Standby);
             configuration.capped.insert(catch_up.id);
             self.fail_change(ChangeError::Capped);

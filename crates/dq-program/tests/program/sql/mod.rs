@@ -488,7 +488,7 @@ fn commands_fail_with_a_plain_error() {
 fn missing_database_gets_its_near_match() {
     let server = dq_blackbox::testutil::single(&[]);
     dq_blackbox::testutil::pool([&server], "shop.db").run("CREATE TABLE t (n)");
-    for (name, is_near) in [("shop", true), ("sohp.db", true), ("blog", false)] {
+    for (name, is_near) in [("shop", true), ("SOHP.db", true), ("blog", false)] {
         let sql = [
             "sql",
             "--server",

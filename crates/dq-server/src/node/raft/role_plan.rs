@@ -7,7 +7,7 @@
 //! 2. a voter is offline and enough others are online: make it a spare;
 //! 3. there are too many voters: demote one. That is the leader only if it is capped or too heavy, and it then hands over first;
 //! 4. one failure domain has no voter while another has two: promote there (rule 3 then restores the count);
-//! 5. a voter is capped at standby, or heavier than a standby in its failure domain: promote another (rule 3 again);
+//! 5. a voter is capped at standby, or heavier than another member in its failure domain: promote another (rule 3 again);
 //! 6. a capped member is a spare: make it a standby. It counts towards no target;
 //! 7. rules 1 to 3 for the other standbys.
 //!
@@ -39,7 +39,7 @@ pub(crate) struct MemberView {
     pub responds: bool,
     /// Whether it is capped at standby.
     pub is_capped: bool,
-    /// Whether it runs dq and has caught up. For the leader itself, whether it may hand over the lead.
+    /// Whether it runs dq and, unless it is a spare, has caught up. For the leader itself, whether it may hand over the lead.
     pub is_ready: bool,
     /// The failure domain: members of one domain may fail together.
     pub domain: u64,
@@ -191,10 +191,10 @@ fn better_voter(members: &[MemberView], me: u64) -> Option<(&MemberView, &'stati
     }
     let yielding = || voters().filter(|m| m.id != me || m.is_ready);
     let has_capped = yielding().any(|m| m.is_capped);
-    let candidates = members.iter().filter(|m| match m.role {
-        Role::Standby => m.is_fit() && yielding().any(|voter| voter.yields_to(m)),
-        Role::Spare => has_capped && !m.is_capped && m.responds && m.setbacks == 0,
-        Role::Voter => false,
+    let candidates = members.iter().filter(|m| {
+        // A cap is stricter than an operator's demotion.
+        let is_fit = m.is_fit() || has_capped && m.responds && m.is_ready;
+        m.role != Role::Voter && is_fit && yielding().any(|voter| voter.yields_to(m))
     });
     let why = if has_capped {
         "a voter is capped at standby"
@@ -379,6 +379,7 @@ mod tests {
         check(3, 0, 1, "1:v 2:v 3:v,cap 4:s,w9", "3:b 4:v");
         check(3, 3, 1, "1:v 2:v 3:v,cap,off 4:b", "3:b 4:v");
         check(3, 3, 1, "1:v,cap 2:b", "1:b 2:v");
+        check(3, 3, 1, "1:v 2:v 3:v,cap 4:b,f3", "3:b 4:v");
         assert_eq!(first_change("1:v 2:v 3:v,cap 4:b"), Some((4, Role::Voter)));
     }
 
@@ -386,6 +387,7 @@ mod tests {
     fn vote_goes_back_to_a_lighter_standby() {
         check(3, 3, 1, "1:v 2:v 3:v,w9 4:b", "3:b 4:v");
         check(3, 3, 1, "1:v,w9 2:v 3:v 4:b", "1:b 4:v");
+        check(3, 1, 1, "1:v 2:v 3:s 4:v,w5 5:b,w9", "3:v 4:b 5:s");
         check(3, 3, 1, "1:v,w9 2:v,w9 3:v 4:b", "2:b 4:v");
         for unchanged in ["4:b,w9", "4:b,d1", "4:b,late", "4:b,f1", "4:b,gone"] {
             check(3, 3, 1, &format!("1:v,d1 2:v,d2 3:v,w9 {unchanged}"), "");

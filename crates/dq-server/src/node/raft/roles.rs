@@ -93,6 +93,7 @@ struct MemberState {
     domain: u64,
     weight: u64,
     misses: u32,
+    runs_dq: bool,
     /// How many promotions failed because the member did not catch up, and when that count expires.
     failures: (u32, u64),
 }
@@ -142,11 +143,14 @@ impl RoleManager {
         targets: &RoleTargets,
     ) {
         let count = |role| after.servers.iter().filter(|it| it.role == role).count();
+        let possible = after
+            .servers
+            .iter()
+            .filter(|it| it.role == Role::Voter || !after.capped.contains(&it.id));
+        let wanted = voters_wanted(possible.count(), targets);
         for old in &before.servers {
             let by_operator = match (old.role, after.server(old.id).map(|new| new.role)) {
-                (Role::Voter, Some(Role::Standby | Role::Spare)) => {
-                    count(Role::Voter) < targets.voters
-                }
+                (Role::Voter, Some(Role::Standby | Role::Spare)) => count(Role::Voter) < wanted,
                 (Role::Standby, Some(Role::Spare)) => count(Role::Standby) < targets.standbys,
                 _ => false,
             };
@@ -177,6 +181,7 @@ impl RoleManager {
                         domain: response.failure_domain,
                         weight: response.weight,
                         misses: 0,
+                        runs_dq: response.id.is_some(),
                         ..*known
                     };
                 }
@@ -243,7 +248,15 @@ impl Replica {
 
     /// Lets another voter lead, which then demotes this one.
     fn hand_over_lead(&mut self, why: &str) {
-        if self.raft.driver.is_committing_change() {
+        // This is not urgent, and would end a migration or an import.
+        let holders = self
+            .leadership
+            .heads()
+            .filter_map(|head| self.sessions.get(head.lock.holder()?));
+        let oldest = holders.map(|conn| conn.began).min();
+        let has_long_write =
+            oldest.is_some_and(|began| self.sessions.stats.micros >= began + POLL_MS * 1000);
+        if has_long_write || self.raft.driver.is_committing_change() {
             return;
         }
         let id = self.settings.id;
@@ -332,6 +345,9 @@ impl Replica {
                 is_capped: driver.is_capped(server.id),
                 is_ready: if server.id == self.settings.id {
                     self.now >= roles.keeps_lead_until
+                } else if server.role == Role::Spare {
+                    // It catches up during its promotion.
+                    known.runs_dq
                 } else {
                     let peer = progress.iter().find(|peer| peer.id == server.id);
                     peer.is_some_and(|it| it.match_index >= roles.polled_index.max(1))
