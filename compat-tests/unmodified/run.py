@@ -80,7 +80,7 @@ def main() -> int:
     drivers = {
         "sqlalchemy": (mount + preload, [*python, "sqlalchemy"]),
         "apsw": (mount, [*python, "apsw"]),
-        "node:sqlite": (mount + preload, [*node, "node:sqlite"]),
+        "node:sqlite": (mount, [*node, "node:sqlite"]),
         "better-sqlite3": (mount, [*node, "better-sqlite3"]),
         "activerecord": (mount + preload, ["/usr/bin/ruby", HERE / "worker.rb"]),
         "pdo": (mount + preload, ["php", HERE / "worker.php"]),
