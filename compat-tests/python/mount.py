@@ -313,7 +313,7 @@ def many_waiters(node):
 
 
 def failed_commits():
-    """Runs with a certificate that may only read."""
+    """Runs on a node whose disk is full."""
     for mode, synchronous in [(mode, "FULL") for mode in MODES] + [(mode, "OFF") for mode in MODES]:
         print(mode, synchronous, flush=True)
         db = connect("app.db", f"PRAGMA journal_mode={mode}; PRAGMA synchronous={synchronous}")

@@ -14,7 +14,6 @@ use dq_blackbox::program::{Run, dq_server};
 use dq_blackbox::servers::{Kind, Options, Server, find_in_path, find_in_path_or_skip, skip};
 use dq_blackbox::small_disk::{SmallDisk, fill};
 use dq_blackbox::testutil::{self, Sql};
-use dq_blackbox::tls::Files;
 use dq_blackbox::{assert_contains, or_return};
 use tempfile::TempDir;
 
@@ -175,35 +174,21 @@ fn any_archive_of_the_directory_has_the_data() {
 #[test]
 fn failed_commit_is_never_acknowledged() {
     let machine = or_return!(Machine::new());
-    let keys = machine.0.path();
-    for arguments in [
-        "ca",
-        "node node 127.0.0.1",
-        "client reader --read my-app.db",
-    ] {
-        dq_server(["cert"])
-            .args(arguments.split(' '))
-            .current_dir(keys)
-            .succeeds();
+    let disk = or_return!(SmallDisk::mount_or_skip("64m"));
+    let server = testutil::start(Kind::Dq, Options::default().parent_dir(disk.path()));
+    let [app, other] = ["my-app.db", "other"].map(|name| testutil::pool([&server], name));
+    for db in [&app, &other] {
+        db.run("CREATE TABLE t (x)");
     }
-    let [cert, key, ca] = ["node.crt", "node.key", "ca.crt"].map(|name| keys.join(name));
-    let server = testutil::start(Kind::Dq, Options::default().tls(&Files { cert, key, ca }));
-    let identity = |name: &str| {
-        [
-            ("DQ_TLS_CERT", keys.join(format!("{name}.crt"))),
-            ("DQ_TLS_KEY", keys.join(format!("{name}.key"))),
-            ("DQ_TLS_CA", keys.join("ca.crt")),
-        ]
-    };
-    machine
-        .scenario(&server, "connect")
-        .args(["app.db", "CREATE TABLE t (x)"])
-        .envs(identity("node"))
-        .succeeds();
-    let (code, output, errors) = machine
-        .scenario(&server, "failed_commits")
-        .envs(identity("reader"))
-        .streams();
+    fill(&disk.path().join("filler"));
+    // The log has some room left, down to the size of the smallest commit.
+    for size in [500_000, 1] {
+        while other
+            .execute("INSERT INTO t VALUES (randomblob(?))", (size,))
+            .is_ok()
+        {}
+    }
+    let (code, output, errors) = machine.scenario(&server, "failed_commits").streams();
     // Without a journal file and a sync, only the unlock is left.
     assert_eq!(
         (code, output.lines().last()),

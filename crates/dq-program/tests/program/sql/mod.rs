@@ -461,7 +461,7 @@ fn hints_name_a_missing_database_and_a_forbidden_statement() {
     let errors = "stdin:2: no such table: u\n\
                   stdin:3: not authorized (code 23); dq does not allow this statement\n\
                   stdin:5: near \"CREAT\": syntax error\n\
-                  stdin:5: no such table: t; database \"ap\" is empty or does not exist\n\
+                  stdin:5: no such table: t; database \"ap\" is empty or does not exist, but there is \"app\"\n\
                   stdin:6: no such table: t\n";
     assert_eq!(run(&mut shell(&server, "app"), script).2, errors);
 }
